@@ -21,7 +21,7 @@ from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
 
 _MAX_LAG_STEPS = 64  # in a simulation, a peer that is 30 times slower did no harm
 _MAX_LAG_ROUNDS = 8  # with a long interval, a few lost rounds are bad luck
-_SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS = 8, 2  # the same for a peer that is new or was left out, and not merely slow
+_SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS = 8, 2  # the same for a peer that is new, or has missed rounds during a pause
 _PARTED_LAG_ROUNDS = 3  # on a grid, the worth takes a round or two to spread
 _ENOUGH_BITS = 8  # for each parameter; rounding then leaves about 1 % of the distance
 _REFERENCE_SHARE = 0.5  # of the mean, that an outdated model gets with its group's reference
@@ -91,7 +91,7 @@ class LagTracker:
             return 0
 
         steps, rounds = _MAX_LAG_STEPS, _MAX_LAG_ROUNDS
-        if self.is_downloaded or self._was_left_out:
+        if self.is_downloaded or (self._was_left_out and self.time.has_paused(self._interval_steps)):
             steps, rounds = _SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS
         by_groupmates = rounds * statistics.median_high(self._ages_per_round or [0.0])
         return round(min(NO_MAX_LAG, max(steps, rounds * interval_steps, by_groupmates)))
@@ -144,6 +144,7 @@ class LagTracker:
         self._round = -1
         self._taken_share = 0.0
         self._was_left_out = True
+        self.time.paused_s = math.inf  # as if it had slept through all that training
 
     def record_taken_reference(self, worth: Worth, local_step: int) -> None:
         """Records that the model is its group's reference now. That lacks what the members have not sent yet."""

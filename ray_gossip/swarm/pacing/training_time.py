@@ -10,6 +10,7 @@ from ray_gossip.events.notifier import Notifier
 
 _RECENT_LAPS = 8
 _MAX_LAP_FACTOR = 2.0  # times the usual one; a longer lap had a sleep or an evaluation, and counts as a usual one
+_PAUSE_LAPS = 3  # less time may be the running lap, and a wait for its round
 _MIN_STEPS = 5  # until then, a compilation or a sleep may be the median of the steps
 _ROUNDS_TO_REUNITE = 8  # after a member's return, until its model has surely met this one, also on a grid
 _MIN_REPORTED_MS = 1000
@@ -24,12 +25,13 @@ class TrainingTime:
 
     Attributes:
         step_s: the usual time from one step to the next.
+        paused_s: the time in its laps that was no training, since its latest mean.
     """
 
     def __init__(self, clock: Callable[[], float], notifier: Notifier) -> None:
         self._clock = clock
         self._notifier = notifier
-        self.step_s = 0.0
+        self.step_s = self.paused_s = 0.0
         self._lap_step, self._lap_began_at = 0, clock()
         self._recent_steps_s = deque([0.0], maxlen=_RECENT_LAPS)  # the zero keeps one long lap from being the median
 
@@ -65,7 +67,13 @@ class TrainingTime:
         )
         lap_ms = round(1000 * num_steps * (step_s if step_s <= _MAX_LAP_FACTOR * self.step_s else self.step_s))
         self._total_ms += lap_ms
+        if self.step_s:  # nothing tells how long the first lap should take
+            self.paused_s += num_steps * step_s - lap_ms / 1000
         return lap_ms
+
+    def has_paused(self, interval_steps: float) -> bool:
+        """Returns whether this peer has slept, evaluated or waited since its latest mean, also in the running lap."""
+        return self.paused_s + self._clock() - self._lap_began_at > _PAUSE_LAPS * interval_steps * self.step_s
 
     # ---- which of it other peers hold -------------------------------------------------------------------------------
 
@@ -86,6 +94,7 @@ class TrainingTime:
         The mean of a smaller group may still be dropped, also if a lost member was part of it.
         """
         self._shared_ms = self._total_ms
+        self.paused_s = 0.0
         for index in [*filter(present, self._shared_ms_by_lost_member)]:
             self._num_rounds_since_return[index] += 1
             if is_whole_swarm or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
