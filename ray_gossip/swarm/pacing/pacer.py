@@ -411,11 +411,12 @@ class Pacer:
     def describe_round(self, *, is_sampled: bool = True, has_second_moments: bool = False) -> RoundConditions:
         """Returns what the planner needs to choose the bits of that round."""
         timer, delay = self.timer, self.round.delay
+        step_s = timer.slowest_step_s if self.equal_steps.is_enabled else timer.usual_step_s
         return RoundConditions(
             within_s=delay * timer.slowest_step_s if delay else max(timer.allreduce_target_s, timer.slowest_step_s),
             pace=self.round.pace,
             has_second_moments=has_second_moments,
-            interval_s=timer.interval_steps * (timer.usual_step_s - timer.usual_core_wait_s),
+            interval_s=timer.interval_steps * (step_s - timer.usual_core_wait_s),
             is_sampled=is_sampled,
             allows_low_rank=self._auto.allows_low_rank,
         )
