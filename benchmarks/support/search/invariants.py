@@ -144,7 +144,8 @@ def _check_recovery(run: Run) -> Iterator[str]:
         yield f"recovery: {_names(idle)} took no step from {idle_from_s:.0f} to {ended_s:.0f} s"
     elif scenario.links == "fast" and scenario.latency == "near":
         slowest_s = max(each.step_s for each in peers)
-        if (share := min(map(len, steps.values())) * slowest_s / window_s) < 0.6:
+        num_steps = min(len(steps[each]) for each in peers if not _is_ahead(run, each, began_s))
+        if (share := num_steps * slowest_s / window_s) < 0.6:
             yield f"recovery: the swarm has {share:.0%} of its speed from {began_s:.0f} to {ended_s:.0f} s"
 
     # With a minimum, or in listed groups, the remaining peers may have no group. Otherwise a few may sit out.
@@ -153,6 +154,12 @@ def _check_recovery(run: Run) -> Iterator[str]:
         alone = [peer for peer in peers if steps[peer] and not any(each.has_averaged for each in steps[peer])]
         if len(alone) > (0 if scenario.groups == "one" else len(peers) // 2):
             yield f"recovery: {_names(alone)} did not average from {began_s:.0f} to {ended_s:.0f} s"
+
+
+def _is_ahead(run: Run, peer: Peer, at_s: float) -> bool:
+    """With equal steps, a fast peer that has trained alone waits until the others have taken as many steps."""
+    counts = {each: sum(step.at_s < at_s for step in each.steps) for each in _survivors(run) if each.is_founder}
+    return run.scenario.work == "equal steps" and counts.get(peer, 0) > min(counts.values(), default=0) + 8
 
 
 def _check_late_drops(run: Run) -> Iterator[str]:
@@ -252,8 +259,9 @@ def _check_work(run: Run) -> Iterator[str]:
 
 def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]:
     """The weights of a slot add up to 1. They add up to less if the model was averaged with an older one."""
-    totals = weights.sum(0)
-    if run.scenario.work == "equal steps" or run.scenario.mode == "gradients":  # a peer that waits keeps its share
+    totals, scenario = weights.sum(0), run.scenario
+    has_waits = scenario.work == "equal steps" or scenario.mode == "gradients" or scenario.pace == "exact rounds"
+    if has_waits:  # a peer that waits for its round keeps its share
         for peer in _survivors(run):
             totals[peer.steps[-1].slot + 1 if peer.steps else NUM_SLOTS :] += 1 / len(_survivors(run))
             for earlier, later in itertools.pairwise(peer.steps):

@@ -82,6 +82,7 @@ class SwarmJoiner:
                 f"only {len(self._network.view.members)} of {num_initial_peers} initial peers arrived within "
                 f"swarm.start_s={self._swarm.start_s:g} s: starting without the others",
             )
+        if num_initial_peers > 1:
             # Until the first round, this is the only sign for late peers that the swarm has started.
             self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
         self._check_same_dataset()

@@ -123,3 +123,23 @@ def test_sleeper_that_waits_for_a_dead_groupmate_counts_only_its_own_time():
     settings = {"groups": "changing", "message": "2bit", "work": "equal steps", "optimizer": "Adam", "latency": "far"}
     scenario = Scenario(peers=4, links="unequal", events=events, steps_s=(0.52,) * 4, slow_mbit_per_s=4.0, **settings)
     assert violations(scenario, seed=1204) == []
+
+
+def test_fast_peer_of_a_resumed_ring_does_not_outdate_all_others():
+    settings = {"groups": "listed", "minimum": "set", "message": "low rank", "pace": "exact rounds", "links": "slow"}
+    events = (Event("resume", "founder", "any", 14.53, 2.0, victims=(0,)),)
+    steps_s = (1.594, 0.834, 2.096, 3.289, 2.163, 0.329, 0.791, 1.219)
+    scenario = Scenario(peers=8, optimizer="Adam", speeds=10, events=events, steps_s=steps_s, **settings)
+    assert violations(scenario._replace(slow_mbit_per_s=0.8), seed=1212) == []
+
+
+def test_peer_that_joins_before_the_first_round_does_not_replace_the_model_by_a_load():
+    events = (Event("load", "founder", "start", 20.66, 25.0, victims=(0,)),)
+    settings = {"groups": "listed", "message": "8bit", "pace": "outer momentum", "latency": "far"}
+    assert violations(Scenario(peers=5, events=events, steps_s=(0.65,) * 5, **settings), seed=1499) == []
+
+
+def test_joiner_keeps_the_pace_of_peers_with_equal_steps():
+    events = (Event("join", "one", "any", 10.0, 2.0, victims=(0,)),)
+    scenario = Scenario(work="equal steps", speeds=3, events=events, steps_s=(0.35, 0.6, 1.05))
+    assert violations(scenario, seed=1368) == []
