@@ -133,7 +133,7 @@ def _assumptions(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
 
     lines.append(
         "DDP's bytes and seconds are calculated: each step waits for its slowest peer, and for a ring all-reduce at "
-        "the full rate of the link"
+        "the full rate of the link, but never for a CPU core"
     )
     if any(dict((*sweep.fixed_condition, *each.condition)).get(RATE_KEY) is None for each in rankings):
         lines.append("without emulate.mbit_per_s, DDP sends for free; set it to the rate of your link")
