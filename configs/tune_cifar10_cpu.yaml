@@ -1,0 +1,36 @@
+# ray job submit --working-dir . --runtime-env jobs/runtime_env.yaml -- \
+#     python jobs/tune.py configs/tune_cifar10_cpu.yaml data.download=true --run-dir $PWD/runs/cifar10
+#
+# Eight peers train a small ResNet on CIFAR-10 without a GPU, with three group sizes and three values of alpha. The
+# leaders, the default and DDP get three seeds: up to 20 trials of two epochs, in about 50 minutes on two cores.
+swarm:
+  num_peers: 8
+  cpus_per_peer: 0.25
+data:
+  name: cifar10
+  root: ~/data
+  holdout: 0.1
+  batch_size: 32
+  augment: standard
+  crop_padding: 2
+  cutout: 0
+model:
+  name: resnet7
+optimizer:
+  lr: 0.4
+  args: {nesterov: true}
+  weight_decay: 5.0e-4
+  decay_norms_and_biases: false
+  schedule: linear
+  warmup_steps: 40
+train:
+  epochs: 2
+  label_smoothing: 0.2
+  eval_every: 120
+  eval_samples: 500
+space:
+  gossip.group_size: {grid: [2, 4, 8]}
+  gossip.alpha: {grid: [0.25, 0.5, 1.0]}
+tune:
+  scheduler: none  # so that each setting is in effects.png
+  baselines: [ddp]
