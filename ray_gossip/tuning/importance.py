@@ -8,9 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ray_gossip.tuning.baselines import Point
+from ray_gossip.tuning.baselines import Point, baseline_of
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.settings import COST_OBJECTIVES, TARGET_OBJECTIVES, is_maximized
 from ray_gossip.tuning.space import Distribution, Range
 from ray_gossip.tuning.sweep import Sweep
@@ -29,9 +28,9 @@ class EqualScores(NamedTuple):
 
 
 def scores_at_equal_steps(sweep: Sweep, outcomes: Sequence[Outcome]) -> EqualScores:
-    """Returns the first objective of the searched trials, or an earlier score if a scheduler has interfered."""
+    """Returns the first objective of all trials but the baselines, or an earlier score if a scheduler has interfered."""
     settings, objective = sweep.settings, sweep.settings.tune.objectives[0]
-    trials = [each for each in outcomes if each.end in ("finished", "stopped_early") and not is_spared(each.point)]
+    trials = [each for each in outcomes if each.end in ("finished", "stopped_early") and not baseline_of(each.point)]
     is_population = settings.tune.scheduler == "pbt"
     is_stopped = any(each.end == "stopped_early" for each in trials)
 

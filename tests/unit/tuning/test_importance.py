@@ -75,6 +75,18 @@ def test_population_is_compared_by_the_values_with_which_it_began():
     assert scores_at_equal_steps(sweep, outcomes).name == "test loss at step 20"
 
 
+def test_repeated_seeds_tell_the_effects_in_a_small_grid_from_noise():
+    space = ("space.gossip.group_size.grid=[2, 4, 8]", "space.gossip.alpha.grid=[0.25, 1]")
+    sweep = sweeps.load(None, ["swarm.num_peers=8", "tune.objectives=merged_loss", "tune.scheduler=none", *space])
+    losses = {(2, 0.25): 1.03, (4, 0.25): 0.6, (8, 0.25): 1.23, (2, 1): 0.4, (4, 1): 0.21, (8, 1): 0.24}
+    rng = random.Random(0)
+
+    def fate_of(point):
+        return fate([losses[point["gossip.group_size"], point["gossip.alpha"]] + rng.gauss(0, 0.03)])
+
+    assert hyperparameter_importance(sweep, run_made_up(sweep, fate_of))["gossip.alpha"] > 0.4
+
+
 def test_early_stopping_gives_no_key_an_impact():
     sweep = load(*RANGES, "tune.num_samples=20", "tune.scheduler=asha")
     assert not any(hyperparameter_importance(sweep, run_with_scheduler(sweep, random.Random(0), effect=0)).values())

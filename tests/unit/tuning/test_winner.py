@@ -113,14 +113,16 @@ def test_all_outputs_name_the_same_winner(seed, tmp_path):
     print_report(write_report(sweep, outcomes, place=str(tmp_path), folder=tmp_path), stream=(stream := io.StringIO()))
     winners = {rate: right_winner(fates, rate, has_target=bool(sweep.settings.target)) for rate in RATES}
     winners = {rate: winner for rate, winner in winners.items() if winner}
-    expected = {(rate, *winner) for rate, winner in winners.items()}
-
-    starred = re.findall(r"trial-\d+\* +(?:baseline )?(\w+) \(lr=([\d.]+)\)", stream.getvalue())
-    assert [(name, float(lr)) for name, lr in starred] == [*winners.values()]
 
     report = json.loads((tmp_path / "report.json").read_text())
     conditions = [each for each in report["conditions"] if each["best"]]
     assert [setting_of(each["best"]["values"]) for each in conditions] == [*winners.values()]
+
+    # The star follows the answer, which may be DDP. The best config is always one that ray-gossip can train.
+    starred = re.findall(r"trial-\d+\* +(?:baseline )?(\w+) \(lr=([\d.]+)\)", stream.getvalue())
+    for (name, lr), winner, condition in zip(starred, winners.values(), conditions, strict=True):
+        assert name == "ddp" if "use DDP" in condition["answer"] else (name, float(lr)) == winner
+    expected = {(rate, name, float(lr)) for rate, (name, lr) in zip(winners, starred, strict=True)}
     assert all((tmp_path / name).exists() for name in re.findall(r"[\w-]+\.(?:png|csv|yaml)", stream.getvalue()))
 
     table = pd.read_csv(tmp_path / "results.csv")
