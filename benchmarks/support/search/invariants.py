@@ -122,7 +122,8 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
 
     if "for a group of at least" in str(error):  # too few are left for the quorum
         return sum(each.joined_s < math.inf and each.died_s == math.inf for each in run.peers) < run.num_needed
-    if not isinstance(error, SwarmError) or peer.joined_s < math.inf:
+    has_joined = peer.joined_s < math.inf and peer.saved is None  # a resumed peer joins again
+    if not isinstance(error, SwarmError) or has_joined:
         return "too late" in str(error) and not peer.is_founder
     is_late = any(each.finished_s < peer.ended_s for each in run.peers)
     return is_late or bool(_disturbances(run, _SEPARATING + _DEATHS, peer.started_s - _SETTLE_S, peer.ended_s))
@@ -193,12 +194,12 @@ def _check_result(run: Run) -> Iterator[str]:
     averaged = [each for each in survivors if each.outcome == "averaged"]
     if len({*map(_bits_of, averaged)}) > 1:
         yield f"result: {_names(averaged)} report `averaged`, but hold different models"
-    if (
-        averaged
-        and sum(each.is_leader for each in averaged) != 1
-        and not _disturbances(run, _DEATHS, _first_end_s(run))
-    ):
-        yield f"result: of {_names(averaged)}, {sum(each.is_leader for each in averaged)} lead"
+    if averaged and not _disturbances(run, _DEATHS, _first_end_s(run)):
+        # With averaged gradients, a peer that has ended without them may lead with the same model.
+        holders = [each for each in survivors if _bits_of(each) == _bits_of(averaged[0])]
+        num_leaders = sum(each.is_leader for each in averaged) or sum(each.is_leader for each in holders)
+        if num_leaders != 1:
+            yield f"result: of {_names(averaged)}, {num_leaders} lead"
     if any(not each.model.weight.isfinite().all() for each in survivors):
         yield "result: a peer has ended with NaN"
     if _is_end_disturbed(run):
@@ -309,7 +310,7 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
             dropped_s = 0.0
         if dropped_s > 2 * reported_s + 2 * SLOT_S + 2 * peer.step_s and not (may_replay and _has_caught_up(run, peer)):
             yield f"unreported: {peer} has dropped {dropped_s:.0f} s of training, and reported {reported_s:.0f} s"
-        if reported_s > 1.1 * (peer.finished_s - peer.started_s) + peer.step_s:
+        if reported_s > 1.1 * (peer.finished_s - peer.started_s) + peer.step_s + _ROUND_S:  # it awaits its last round
             yield f"false notice: {peer} has reported {reported_s:.0f} s of dropped training, more than it has done"
 
 

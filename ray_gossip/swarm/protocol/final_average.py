@@ -381,9 +381,13 @@ class FinalAverage:
         if any(member.num_cut_off > len(holders) for member in self._members.values()):  # a new member knows of none
             return False
 
-        # Members that have finished beyond a partition look dead, but the mean of one of them says how many they were.
+        # Members that have finished beyond a partition look dead. The mean of one of them counts those that were not
+        # outdated, and any member that has vanished may hold it too.
         finished = [each.mean for each in self._known_members() if each.left and each.mean]
-        num_others = max([len(others), *(each.weight for each in finished if each != self._membership.own.mean)])
+        weights = [each.weight for each in finished if each.level and each != self._membership.own.mean]
+        if weights:
+            others = [*{*others, *(each.peer_index for each in self._vanished)} - {*holders}]
+        num_others = max([len(others), *weights])
         return not others or (len(holders), -min(holders, default=0)) > (num_others, -min(others))
 
     def _may_be_cut_off(self, vanished: Member) -> bool:

@@ -143,3 +143,14 @@ def test_joiner_keeps_the_pace_of_peers_with_equal_steps():
     events = (Event("join", "one", "any", 10.0, 2.0, victims=(0,)),)
     scenario = Scenario(work="equal steps", speeds=3, events=events, steps_s=(0.35, 0.6, 1.05))
     assert violations(scenario, seed=1368) == []
+
+
+def test_side_that_ends_later_counts_the_outdated_members_of_the_other_side():
+    events = (
+        Event("load", "minority", "any", 11.86, 25.0, victims=(1, 0)),
+        Event("cut", "majority", "end", 21.78, 25.0, victims=(1, 3, 0)),
+        Event("broken connection", "one", "catching up", 23.06, 8.0, victims=(3,)),
+    )
+    settings = {"groups": "listed", "message": "8bit", "work": "equal steps", "optimizer": "Adam", "latency": "far"}
+    scenario = Scenario(peers=4, speeds=10, events=events, steps_s=(0.193, 0.52, 0.054, 0.052), **settings)
+    assert violations(scenario._replace(links="slow", slow_mbit_per_s=4.0), seed=1735) == []
