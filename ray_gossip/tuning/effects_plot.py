@@ -21,6 +21,7 @@ from ray_gossip.tuning.sweep import Sweep
 
 _MAX_LINES, _MAX_COLUMNS = 8, 4
 _LEVEL_STYLES = ("--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
+_ROUNDING_DISTANCE = 1e-6  # the models of one group with alpha = 1 differ by less
 _SHIFT = 0.04  # between two lines, so that their ranges do not hide each other
 
 
@@ -53,7 +54,7 @@ def plot_effects(sweep: Sweep, rankings: Sequence[Ranking], layout: Layout, *, i
     objective = sweep.settings.tune.objectives[0]
     rows: dict[str, Callable[[Outcome], float]] = {objective_label(sweep): lambda trial: trial.final_value(objective)}
     trials = [trial for each in rankings for setting in _searched_settings(sweep, each) for trial in setting.trials]
-    if not is_small and any(_mean_distance(each) > 0 for each in trials):
+    if not is_small and any(_mean_distance(each) > _ROUNDING_DISTANCE for each in trials):
         rows["consensus distance"] = _mean_distance
 
     columns = [

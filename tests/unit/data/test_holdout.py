@@ -37,6 +37,11 @@ def test_rare_class_keeps_its_only_sample():
     assert labels[dataset.train_indices].bincount().tolist() == [7, 5, 1]
 
 
+def test_share_that_is_too_small_to_rank_by_is_refused():
+    with pytest.raises(ConfigError, match="fewer samples than there are classes"):
+        load("data.holdout=0.001")
+
+
 def test_sweep_cannot_vary_the_samples_that_it_compares_on():
     with pytest.raises(ConfigError, match=r"data\.holdout cannot differ"):
         sweep.load(None, ["space.data.holdout.grid=[0.1, 0.2]"])
