@@ -128,7 +128,7 @@ class Finishing(Rounds):
         super().__init__()
 
     def call(self, method, **arguments):
-        if method.__name__ not in ("record_progress", "final_average"):
+        if method.__name__ != "final_average" and not arguments.get("is_done"):
             return super().call(method, **arguments)
         self.asked.append((method.__name__, arguments))
         return answered(next(self._answers))

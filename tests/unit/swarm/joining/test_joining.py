@@ -110,7 +110,7 @@ def test_join_times_out_if_network_process_does_not_answer(answers, error):
 
 def test_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
-    network = ScriptedNetwork("done", MembershipView((own, other)), "done")
+    network = ScriptedNetwork("done", MembershipView((own, other)), "done", "done")
     network.lost_initial_peers = frozenset({1, 2})  # peer 1 had joined before it was lost
     entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0)
     assert not network.notices
@@ -163,9 +163,8 @@ def test_join_fails_when_no_other_peer_is_present():
 def test_peer_starting_swarm_does_not_load_model_from_peer_that_is_still_joining():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
     models = Models()
-    entry(ScriptedNetwork("done", MembershipView((joining_peer, own)), "done"), models, peer_index=2).start_swarm(
-        num_initial_peers=2, local_step=0
-    )
+    network = ScriptedNetwork("done", MembershipView((joining_peer, own)), "done", "done")
+    entry(network, models, peer_index=2).start_swarm(num_initial_peers=2, local_step=0)
     assert models.num_taken == 0
 
 

@@ -186,6 +186,9 @@ def test_group_weighs_each_member_by_its_own_limit():
 def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
     tracker, plan = new_tracker(), PLAN._replace(worth=Worth(age=140), is_low_rank=is_low_rank)
     tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
+    assert not tracker.is_outdated(100)  # it is only slow
+
+    tracker.time.paused_s = 10.0
     assert tracker.is_outdated(100)
     assert tracker.is_far_behind(100) == is_low_rank
 

@@ -389,7 +389,7 @@ def test_allreduce_may_take_a_step_of_the_slowest_or_half_an_interval(steps, slo
     host.train(16)
     host.pacer.timer.usual_core_wait_s = 0.04
     conditions = host.pacer.describe_round()
-    assert (conditions.within_s, conditions.interval_s) == pytest.approx((within_s, steps * 0.06))
+    assert (conditions.within_s, conditions.interval_s) == pytest.approx((within_s, steps * (slowest_step_s - 0.04)))
 
 
 def test_age_of_a_late_mean_counts_from_the_step_at_which_its_round_began():
