@@ -29,8 +29,9 @@ def test_wrong_test_labels_change_no_rank_stop_or_target(ray, tmp_path):
         words = (*WORDS, f"module_path={tmp_path}", f"data.args.shift={shift}")
         with Run(tmp_path / f"sweep-{shift}", *words, command="tune", address=ray) as run:
             assert run.finish(within_s=230).code == 0, run
-        assert "validation accuracy" in run.stderr
-        assert "test accuracy" not in run.stderr
+        until_table = run.stderr.partition("\ntrial ")[0]  # the table gives the score on the test split too
+        assert "validation accuracy" in until_table
+        assert "test accuracy" not in until_table
         rankings.append(json.loads((run.run_dir / "report.json").read_text())["ranking"])
 
     def decisions(ranking):
