@@ -28,7 +28,7 @@ class EqualScores(NamedTuple):
 
 
 def scores_at_equal_steps(sweep: Sweep, outcomes: Sequence[Outcome]) -> EqualScores:
-    """Returns the first objective of all trials but the baselines, or an earlier score if a scheduler has interfered."""
+    """Returns the first objective of all trials but baselines, or an earlier score if a scheduler has interfered."""
     settings, objective = sweep.settings, sweep.settings.tune.objectives[0]
     trials = [each for each in outcomes if each.end in ("finished", "stopped_early") and not baseline_of(each.point)]
     is_population = settings.tune.scheduler == "pbt"
