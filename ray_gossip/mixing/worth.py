@@ -19,6 +19,7 @@ from pydantic import Field
 NO_MAX_LAG = 2**52
 PARTED_MAX_LAG = 8  # steps of the better model
 _TIE = 0.1  # of the training since they have parted; two equal sides differ by less
+_TIE_MS = 2000  # one slow step or round on a busy machine makes a smaller difference
 _SLOW_PEER_STEPS = 2  # by which a slow peer may always lag, because it has spent that time on its own step
 
 _Count = Annotated[int, Field(ge=0, lt=2**53)]
@@ -45,8 +46,11 @@ class Worth(NamedTuple):
         return -(-lead_ms // step_ms)  # rounded up
 
     def is_outdated_by(self, other: Worth) -> bool:
-        has_parted = self.parted_at_ms != other.parted_at_ms
-        return self.lag_behind(other) > (min(self.max_lag, PARTED_MAX_LAG) if has_parted else self.max_lag)
+        if self.parted_at_ms == other.parted_at_ms:
+            return self.lag_behind(other) > self.max_lag
+        if self.max_lag and other.trained_ms - self.trained_ms < _TIE_MS:  # averaged gradients allow no lag
+            return False
+        return self.lag_behind(other) > min(self.max_lag, PARTED_MAX_LAG)
 
 
 def find_best(models: Sequence[Worth]) -> Worth:

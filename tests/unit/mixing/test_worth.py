@@ -47,3 +47,9 @@ def test_each_round_of_gradients_outdates_the_earlier_history():
     assert later > earlier
     assert earlier.worth.is_outdated_by(later.worth)
     assert not later.worth.is_outdated_by(earlier.worth)
+
+
+def test_slow_first_step_outdates_no_model_after_a_broken_connection():
+    own, other = Worth(181, 3, 138, 43, 64), Worth(822, 3, 760, 62, 64)
+    assert not own.is_outdated_by(other)
+    assert own.is_outdated_by(other._replace(trained_ms=3000))
