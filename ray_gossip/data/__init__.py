@@ -115,7 +115,8 @@ def _hold_out(dataset: Dataset, config: DataConfig) -> Dataset:
     if num_held_out > len(candidates):
         lacking = "a class" if has_classes else "the run"
         raise ConfigError(f"data.holdout={config.holdout:g} leaves {lacking} no sample to train on: lower it")
-    if has_classes and num_held_out < len(classes.unique_consecutive()) <= len(candidates):
+    num_classes = len(order) - len(candidates)
+    if num_held_out < num_classes <= len(candidates):
         raise ConfigError(f"data.holdout={config.holdout:g} takes fewer samples than there are classes: raise it")
 
     places = (2 * torch.arange(num_held_out, device="cpu") + 1) * len(candidates) // (2 * num_held_out)
