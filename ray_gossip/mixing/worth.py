@@ -19,7 +19,7 @@ from pydantic import Field
 NO_MAX_LAG = 2**52
 PARTED_MAX_LAG = 8  # steps of the better model
 _TIE = 0.1  # of the training since they have parted; two equal sides differ by less
-_TIE_MS = 2000  # one slow step or round on a busy machine makes a smaller difference
+_TIE_MS = 2000  # a smaller lead may come from one slow step on a busy machine
 _SLOW_PEER_STEPS = 2  # by which a slow peer may always lag, because it has spent that time on its own step
 
 _Count = Annotated[int, Field(ge=0, lt=2**53)]

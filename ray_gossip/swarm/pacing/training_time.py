@@ -10,7 +10,7 @@ from ray_gossip.events.notifier import Notifier
 
 _RECENT_LAPS = 8
 _MAX_LAP_FACTOR = 2.0  # times the usual one; a longer lap had a sleep or an evaluation, and counts as a usual one
-_PAUSE_LAPS = 3  # less time may be the running lap, and a wait for its round
+_PAUSE_LAPS = 3  # a pause is longer than this many laps, which allows for the running one and its round
 _MIN_STEPS = 5  # until then, a compilation or a sleep may be the median of the steps
 _ROUNDS_TO_REUNITE = 8  # after a member's return, until its model has surely met this one, also on a grid
 _MIN_REPORTED_MS = 1000
