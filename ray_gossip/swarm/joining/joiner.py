@@ -18,7 +18,7 @@ from ray_gossip.swarm.link.commands import TOO_LATE, Commands
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress, member_order
-from ray_gossip.swarm.protocol.membership import DEAD_S
+from ray_gossip.swarm.protocol.membership import DEAD_S, MAX_NEWS_DELAY_S
 
 _POLL_S = 0.2  # how often a waiting peer looks at its view
 _FIND_S = 1.0  # how often a peer looks for a swarm that has not begun
@@ -109,13 +109,18 @@ class SwarmJoiner:
         self._serve_others_while(is_any_downloading, local_step)
 
     def _serve_others_while(self, is_waiting: Callable[[], bool], local_step: int) -> None:
-        """Waits for other initial peers, until `swarm.start_s` have passed without a download."""
+        """Waits for other initial peers, until `swarm.start_s` have passed without a download.
+
+        The call to the first round may overtake the news of the last peer, which this one would then leave out.
+        """
         deadline = self._new_startup_deadline()
-        while is_waiting() and time.monotonic() < deadline and not self._have_rounds_begun:
+        while is_waiting() and time.monotonic() < deadline:
             self._network.restart_if_dead_or_hung()
             self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
             self._snapshot.serve_model_requests(local_step, within_s=_POLL_S)
-            if self._network.view.has_download:
+            if self._have_rounds_begun:
+                deadline = min(deadline, time.monotonic() + MAX_NEWS_DELAY_S)
+            elif self._network.view.has_download:
                 deadline = self._new_startup_deadline()
 
     @property

@@ -57,7 +57,7 @@ _MAX_PARTITION_S = 24 * 3600.0
 _NEWS_ARITY = 4
 _NEWS_S = 0.1  # between two batches of news
 _QUIET_S = 0.3  # after this time without news, differing digests mean that a record was lost
-_MAX_NEWS_DELAY_S = 3.0  # news takes no longer than this to reach everybody
+MAX_NEWS_DELAY_S = 3.0  # news takes no longer than this to reach everybody
 _REPAIR_S = 1.0  # between two repairs
 _MAX_CHECKED_DEATHS = 8  # in one repair; after a partition, the other side holds all of this one dead
 _MAX_RECORDS_KEPT = 20_000
@@ -416,7 +416,7 @@ class Membership:
     def _remember_digest(self) -> None:
         now = self.clock()
         if now > self._changed_at + 0.001:  # not within a batch of records
-            since = now - _MAX_NEWS_DELAY_S
+            since = now - MAX_NEWS_DELAY_S
             self._recent_digests = {digest: until for digest, until in self._recent_digests.items() if until > since}
             self._recent_digests[self._digest] = now
 
@@ -468,7 +468,7 @@ class Membership:
     @property
     def _repair_due_at(self) -> float:
         quiet_at = max(self._differs_since, self._changed_at) + _QUIET_S
-        return max(self._synced_at + _REPAIR_S, min(quiet_at, self._differs_since + _MAX_NEWS_DELAY_S)) + self.latency_s
+        return max(self._synced_at + _REPAIR_S, min(quiet_at, self._differs_since + MAX_NEWS_DELAY_S)) + self.latency_s
 
     def _send_news(self) -> None:
         if self._neighbours is None:
@@ -488,7 +488,7 @@ class Membership:
 
     def _repair(self) -> None:
         """Syncs with a member whose digest this peer has not had recently. The others were only ahead or behind."""
-        since = self._differs_since - _MAX_NEWS_DELAY_S
+        since = self._differs_since - MAX_NEWS_DELAY_S
         explained = {self._digest, *(digest for digest, until in self._recent_digests.items() if until > since)}
         if candidates := [peer_id for peer_id, digest in self._differing.items() if digest not in explained]:
             self.sync_with(self._rng.choice(candidates))

@@ -4,9 +4,13 @@ import random
 import time
 
 import pytest
+from torch import nn
 
+import ray_gossip
 from benchmarks.support.simulation.runner import simulated
+from benchmarks.support.simulation.swarm import Swarm
 from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.swarm.codec import kernel_cache
 from tests.unit.simulation.loops import TorchJob, Training, slow
 
 pytestmark = pytest.mark.thorough
@@ -67,6 +71,27 @@ def test_groups_and_means_of_a_fixed_pace_do_not_depend_on_speeds(schedule):
     with_equal_speeds = outcome([0.1] * 4)
     assert all(len(rounds) == 3 for rounds in with_equal_speeds)
     assert outcome([0.1] * 3 + [2.5]) == with_equal_speeds
+
+
+@pytest.mark.parametrize("seed", [1, 3])
+@simulated
+def test_first_round_has_all_founders_that_arrive_together(seed):
+    def loop(machine):
+        model = nn.Linear(32, 32)
+        config = {"gossip": {"steps": 1, "delay": 1}}
+        with ray_gossip.join(model, founders=4, initial_peers=machine.initial_peers()[:1], config=config) as peer:
+            return [report.group for _ in range(5) for report in peer.step()]
+
+    def wait_for_compiler():  # all peers of a node see its result at nearly the same time
+        time.sleep(rng.uniform(5.0, 5.3) - swarm.now_s)
+        return True
+
+    swarm, rng = Swarm(), random.Random(seed)
+    kernel_cache.CACHE.wait = wait_for_compiler  # the simulation has a process of its own
+    for _ in range(4):
+        swarm.start(loop)
+    swarm.wait_until_all_end()
+    assert {group for machine in swarm.machines for group in machine.result} == {(0, 1, 2, 3)}
 
 
 @pytest.mark.parametrize("gossip", PACES, ids=str)
