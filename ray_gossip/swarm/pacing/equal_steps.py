@@ -87,7 +87,7 @@ class EqualSteps:
         self._num_lacking = 0  # steps
         self._group_step, self._group_step_at_s = 0, -math.inf  # in the latest round
         self._lacks_more_from = math.inf  # a round, which shows the others' further steps before the latest collective
-        self._begun_round = self._previous_round = self._asked_round = -1
+        self._begun_round = self._previous_round = -1
         self._lacks_work_since_s = math.inf
 
         # The script's collectives:
@@ -131,8 +131,9 @@ class EqualSteps:
         """Call it regularly while a loader waits for other peers, whose steps may in turn be waiting for this one."""
         now = self._host.clock()
         self._lacks_work_since_s = min(self._lacks_work_since_s, now)
-        if self._asked_round > self._begun_round and now >= self._lacks_work_since_s + _LOAN_S:
-            self.pause()
+        is_awaited = self.is_enabled or self._gossip.fixed_delay is not None
+        if is_awaited and self._host.called_round > self._begun_round and now >= self._lacks_work_since_s + _LOAN_S:
+            self._publish(is_paused=True)
 
     def step_at(self, local_step: int) -> int:
         return local_step + self._num_lacking
@@ -230,7 +231,6 @@ class EqualSteps:
             return
 
         with self._lock:
-            self._asked_round = question.round
             # Its data may be shorter, or its GradScaler may have skipped a step.
             if self._has_started and self._is_waiting_for_sender(question):
                 if self.is_enabled and question.step > self.step_at(self._finished_step):

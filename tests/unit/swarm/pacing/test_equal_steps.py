@@ -287,9 +287,9 @@ def test_steps_that_a_peer_lacks_at_a_collective_count_as_taken():
 
 def test_loader_releases_the_others_only_if_both_sides_have_waited():
     host, are_paused = host_in_collective(), []
-    for is_asked, seconds in ((False, 9.0), (True, 0.2), (True, 0.6)):
+    for is_called, seconds in ((False, 9.0), (True, 0.2), (True, 0.6)):
         host.pacer.equal_steps.wait_for_work()
-        ask(host, int(is_asked), 10, None)
+        host.called_round = int(is_called)
         host.now += seconds
         host.pacer.equal_steps.wait_for_work()
         are_paused.append(host.own.is_paused)
