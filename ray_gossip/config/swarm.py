@@ -75,7 +75,8 @@ class SwarmConfig(Section):
     """Deadline in seconds for an orderly stop. Processes that are left then are killed."""
     final_s: Seconds = 60.0
     """Seconds that the final round, in which all peers average, waits for peers that still train. It begins when all of
-    the driver's peers have finished, so this matters for external peers and for loops without a driver."""
+    the driver's peers have finished, so this matters for external peers and for loops without a driver. If it is not
+    set, such a loop waits `gossip.max_pause_s` for peers that keep equal steps."""
 
     @property
     def num_required_peers(self) -> int:

@@ -360,7 +360,7 @@ class LoopPeer:
 
         Args:
             agree: first average with all peers that finish too, so that all hold the same model. It waits for them
-                for at most `swarm.final_s`, and under a driver until all are done. False: leave at once. A peer of
+                as `swarm.final_s` says, and under a driver until all are done. False: leave at once. A peer of
                 several processes also leaves at once while an exception is being handled.
 
         Returns:

@@ -295,7 +295,7 @@ class SwarmClient:
         self._compare_stream_orders()
         training = {member.peer_index for member in self.network.view.training} - {self.network.identity.peer_index}
         if training and self._session is None:  # the wait would look like a hang
-            wait_s = self.engine.swarm.final_s
+            wait_s = self.engine.final_wait_s
             self.output.notifier.say(
                 "waiting_to_finish",
                 f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)",

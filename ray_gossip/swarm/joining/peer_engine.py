@@ -88,6 +88,18 @@ class PeerEngine(ABC):
         """The number that the loop has last given to the weights, or 0."""
         return max(LOADED_GENERATION, self.network.own_member.generation)
 
+    @property
+    def final_wait_s(self) -> float:
+        """How long the final average waits for members that still train.
+
+        After a fault, a member with equal steps may be far behind. Rounds would wait for it, so by default this does.
+        """
+        others = [member for member in self.network.view.training if member.peer_index != self.peer_index]
+        is_default = "final_s" not in self.swarm.model_fields_set and not self._swarm_settings.has_driver
+        if is_default and any(member.is_awaited for member in others):
+            return max(self.swarm.final_s, self.gossip.max_pause_s)
+        return self.swarm.final_s
+
     def join_and_load_model(self, *, num_initial_peers: int) -> int:
         """Joins a swarm that is running or about to start, and loads its model in both cases.
 
@@ -128,7 +140,7 @@ class PeerEngine(ABC):
 
     def _run_final_average(self, local_step: int) -> FinalResult:
         """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
-        deadline = time.monotonic() + self.swarm.final_s
+        deadline = time.monotonic() + self.final_wait_s
         worth = self.final_worth(local_step)
         had_others = len(self.network.view.present) > 1
         while True:
@@ -251,7 +263,7 @@ class PeerEngine(ABC):
 
     @abstractmethod
     def run_final_round(self, local_step: int) -> FinalResult:
-        """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
+        """Averages with all peers, and leaves the swarm. Waits at most `final_wait_s` for those that still train."""
 
     @abstractmethod
     def copy_averaging_state(self) -> AveragingState:

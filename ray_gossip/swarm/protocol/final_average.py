@@ -14,8 +14,8 @@ Those that have finished early first fetch the answers that they have missed sin
 A step that fails changes nothing, so it is repeated, and a step that only some complete is complete. If the holders of
 a mean die, their cell computes it again. So does one whose mean is outdated by the model of a member that returns.
 If two groups with different views both compute the swarm's mean, and neither is outdated, the one with more models
-wins. So two peers end with different models only if they hold each other dead. Then only the larger part of the swarm
-reports `averaged`, and the other one reports `partial`.
+wins. So two peers end with different models only if they hold each other dead, or one comes too late. Then only the
+larger or the earlier part of the swarm reports `averaged`, and the other one reports `partial`.
 """
 
 from __future__ import annotations
@@ -369,6 +369,9 @@ class FinalAverage:
 
     def _has_majority(self) -> bool:
         """Returns whether more members end with this peer's model than may end with another. The first breaks ties."""
+        if any(each.has_result and each.mean != self._membership.own.mean for each in self._known_members()):
+            return False
+
         latest_round = max(0, self._membership.progress.latest_round)
         holders: list[int] = []
         others = [each.peer_index for each in self._vanished if self._may_be_cut_off(each)]
@@ -380,15 +383,7 @@ class FinalAverage:
                 others.append(member.peer_index)
         if any(member.num_cut_off > len(holders) for member in self._members.values()):  # a new member knows of none
             return False
-
-        # Members that have finished beyond a partition look dead. The mean of one of them counts those that were not
-        # outdated, and any member that has vanished may hold it too.
-        finished = [each.mean for each in self._known_members() if each.left and each.mean]
-        weights = [each.weight for each in finished if each.level and each != self._membership.own.mean]
-        if weights:
-            others = [*{*others, *(each.peer_index for each in self._vanished)} - {*holders}]
-        num_others = max([len(others), *weights])
-        return not others or (len(holders), -min(holders, default=0)) > (num_others, -min(others))
+        return not others or (len(holders), -min(holders, default=0)) > (len(others), -min(others))
 
     def _may_be_cut_off(self, vanished: Member) -> bool:
         is_counted = any(member.peer_index == vanished.peer_index for member in self._members.values())
@@ -404,4 +399,5 @@ class FinalAverage:
 
     def _end(self, outcome: Outcome, causes: Causes) -> None:
         self.result = FinalOutcome(outcome, causes, had_others=self._had_others or len(self._members) > 1)
-        self._membership.leave(mean=None if outcome == "failed" else self._membership.own.mean)
+        mean = None if outcome == "failed" else self._membership.own.mean
+        self._membership.leave(mean=mean, has_result=outcome == "averaged")

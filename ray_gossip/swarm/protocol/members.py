@@ -92,6 +92,7 @@ class Member(NamedTuple):
     interval_multiplier: Annotated[int, Field(ge=1, le=MAX_INTERVAL_MULTIPLIER)] = 1  # chosen by consensus control
     is_done: bool = False  # it has finished training, and takes no further part in rounds
     mean: PartialMean | None = None  # set once it has begun the final average
+    has_result: bool = False  # it has left with that mean as the swarm's result, and has reported `averaged`
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
     generation: Generation = BUILT_GENERATION  # of its weights
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
@@ -193,8 +194,9 @@ class MembershipView:
 
     @cached_property
     def final_mean(self) -> PartialMean | None:
-        """The best mean of several models with which a member has left."""
-        return max((each.mean for each in self.members if each.left and each.mean and each.mean.level), default=None)
+        """The swarm's result, or else the best mean of several models with which a member has left."""
+        means = [(each.has_result, each.mean) for each in self.members if each.left and each.mean and each.mean.level]
+        return max(means)[1] if means else None
 
     @cached_property
     def has_loaded_weights(self) -> bool:

@@ -212,14 +212,15 @@ class Membership:
             if self.has_joined:
                 self._store(self.own, source=self.own.peer_id)
 
-    def leave(self, *, mean: PartialMean | None = None) -> None:
+    def leave(self, *, mean: PartialMean | None = None, has_result: bool = False) -> None:
         """Announces the departure at once, because the process may be about to end.
 
         Args:
-            mean: the result of the final average, if this peer has applied it.
+            mean: that of the final average, if this peer has applied it.
+            has_result: see `Member`.
         """
         if not self.own.left:
-            self.update(status="left", mean=mean)
+            self.update(status="left", mean=mean, has_result=has_result)
             self._send_news()
             for peer_id in self._visitors if mean is not None else ():  # or they would take the end for a crash
                 if peer_id not in self._records:

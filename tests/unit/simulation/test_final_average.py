@@ -46,6 +46,15 @@ def test_peer_missing_final_deadline_is_reported_late_and_finishes_alone():
 
 
 @simulated
+def test_majority_that_misses_the_deadline_does_not_report_a_second_result():
+    options = {"steps": 1000, "compression": "none", "swarm": {"final_s": 5.0}}
+    training = Training([15.0, 15.0, 15.0, 0.1, 0.1], script=take_three_steps, **options)
+    training.wait_until_all_end(within_s=60)
+    assert [each.peer.final.outcome for each in training.trainers] == ["partial"] * 3 + ["averaged"] * 2
+    assert [each.index for each in training.trainers if each.peer.is_leader] == [3]
+
+
+@simulated
 def test_transfer_that_advances_is_not_aborted_however_long_it_takes():
     links = dict.fromkeys(range(3), Link(mbit_per_s=0.1))  # the weights need 42 s
     options = {"steps": 1000, "compression": "none", "allreduce_s": 10.0, "swarm": {"final_s": 10.0}}

@@ -154,3 +154,24 @@ def test_side_that_ends_later_counts_the_outdated_members_of_the_other_side():
     settings = {"groups": "listed", "message": "8bit", "work": "equal steps", "optimizer": "Adam", "latency": "far"}
     scenario = Scenario(peers=4, speeds=10, events=events, steps_s=(0.193, 0.52, 0.054, 0.052), **settings)
     assert violations(scenario._replace(links="slow", slow_mbit_per_s=4.0), seed=1735) == []
+
+
+@pytest.mark.parametrize("pace", ["auto", "interval"])
+def test_final_average_waits_for_peers_that_have_lost_their_equal_steps(pace):
+    events = (
+        Event("cut", "one", "download", 4.84, 15.0, victims=(1,)),
+        Event("join", "one", "catching up", 9.25, 25.0, victims=(2,)),
+    )
+    settings = {"groups": "listed", "work": "equal steps", "speeds": 10, "links": "unequal", "slow_mbit_per_s": 0.25}
+    scenario = Scenario(peers=4, pace=pace, events=events, steps_s=(0.052, 0.52, 0.351, 0.148), **settings)
+    assert violations(scenario, seed=1590) == []
+
+
+def test_rounds_with_a_fixed_delay_do_not_wait_for_a_peer_that_has_no_more_work():
+    events = (
+        Event("freeze", "majority", "any", 18.27, 15.0, victims=(1,)),
+        Event("replacement", "founder", "last messages", 23.23, 2.0, victims=(0,)),
+        Event("cut", "majority", "any", 33.27, 5.0, victims=(1,)),
+    )
+    settings = {"minimum": "set", "pace": "delay", "links": "changing", "slow_mbit_per_s": 4.0}
+    assert violations(Scenario(peers=2, events=events, steps_s=(0.3, 0.3), **settings), seed=1823) == []
