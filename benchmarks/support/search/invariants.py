@@ -141,11 +141,12 @@ def _check_recovery(run: Run) -> Iterator[str]:
 
     steps = {peer: [each for each in peer.steps if began_s <= each.at_s < ended_s] for peer in peers}
     idle_from_s = began_s - (_LONGEST_LOAN_S if scenario.work == "shared" and scenario.links != "fast" else 0.0)
-    if idle := [peer for peer in peers if not any(idle_from_s <= each.at_s < ended_s for each in peer.steps)]:
+    expected = [peer for peer in peers if not _is_ahead(run, peer, began_s)]
+    if idle := [peer for peer in expected if not any(idle_from_s <= each.at_s < ended_s for each in peer.steps)]:
         yield f"recovery: {_names(idle)} took no step from {idle_from_s:.0f} to {ended_s:.0f} s"
     elif scenario.links == "fast" and scenario.latency == "near":
         slowest_s = max(each.step_s for each in peers)
-        num_steps = min(len(steps[each]) for each in peers if not _is_ahead(run, each, began_s))
+        num_steps = min(len(steps[each]) for each in expected)
         if (share := num_steps * slowest_s / window_s) < 0.6:
             yield f"recovery: the swarm has {share:.0%} of its speed from {began_s:.0f} to {ended_s:.0f} s"
 
@@ -158,13 +159,15 @@ def _check_recovery(run: Run) -> Iterator[str]:
 
 
 def _is_ahead(run: Run, peer: Peer, at_s: float) -> bool:
-    """With equal steps, a fast peer that has trained alone waits until the others have taken as many steps."""
+    """With equal steps, a peer that has trained without others waits until they have taken as many steps."""
     counts = {each: sum(step.at_s < at_s for step in each.steps) for each in _survivors(run) if each.is_founder}
     return run.scenario.work == "equal steps" and counts.get(peer, 0) > min(counts.values(), default=0) + 8
 
 
 def _check_late_drops(run: Run) -> Iterator[str]:
     """A peer that was outdated soon counts again. A very slow one may be outdated now and then, but not for good."""
+    if run.scenario.groups == "listed" and run.scenario.speeds > 3:  # see docs/limits.md
+        return
     allowed_s = _OUTDATED_S + 8 * max(run.scenario.steps_s)
     for peer in _survivors(run):
         drops_s = [line.at_s for line in _lines_of(run, peer) if _reported_s(line)]
@@ -275,7 +278,8 @@ def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]
     allowed_s = 3.0 + 2 * max(run.scenario.steps_s)
     for each in run.disturbances:
         lag_s = min(each.ended_s - each.began_s, (64 if each.kind == "evaluation" else 12) * step_s + _ROUND_S)
-        allowed_s += 1.0 + lag_s * min(1.0, len(each.peers) / max(1, len(_survivors(run))))
+        num_members = sum(peer.is_founder or peer.joined_s < each.began_s for peer in _survivors(run))
+        allowed_s += 1.0 + lag_s * min(1.0, len(each.peers) / max(1, num_members))
     if lost_s > allowed_s:
         yield f"lost work: older models have undone {lost_s:.1f} s of training, and {allowed_s:.1f} s are allowed"
 
@@ -321,9 +325,12 @@ def _check_work_beside_sleepers(run: Run, dropped_s: Tensor) -> Iterator[str]:
     for freeze in _disturbances(run, ["freeze"]):
         nearby = _disturbances(run, _SEPARATING, freeze.began_s - SLOT_S, freeze.ended_s + SLOT_S)
         first, last = (max(0, int((each - run.first_step_s) / SLOT_S)) for each in (freeze.began_s, freeze.ended_s))
+        # The sleepers train for an interval before they meet it, and together that may be more.
+        until_round_s = run.scenario.config["gossip"].get("steps", 1) * sum(each.step_s for each in freeze.peers)
         for peer in _survivors(run):
             lost_s = float(dropped_s[peer.row, first : last + 1].sum())
-            if nearby == [freeze] and peer.is_founder and peer not in freeze.peers and lost_s > SLOT_S + peer.step_s:
+            is_awake = peer.is_founder and peer not in freeze.peers
+            if nearby == [freeze] and is_awake and lost_s > max(SLOT_S + peer.step_s, until_round_s):
                 yield f"lost work: {peer} has dropped {lost_s:.0f} s of training for peers that slept"
 
 

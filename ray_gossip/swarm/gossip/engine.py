@@ -155,7 +155,7 @@ class GossipEngine(PeerEngine):
         self.pacer.skip_steps(local_step, reached)
         self._notifier.say(
             "took_swarm_model",
-            f"this peer was away for long, and continues with the swarm's model at local step {reached}",
+            f"this peer has fallen far behind, and continues with the swarm's model at local step {reached}",
         )
         return reached
 
