@@ -264,12 +264,14 @@ def _check_work(run: Run) -> Iterator[str]:
 def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]:
     """The weights of a slot add up to 1. They add up to less if the model was averaged with an older one."""
     totals, scenario = weights.sum(0), run.scenario
-    has_waits = scenario.work == "equal steps" or scenario.mode == "gradients" or scenario.pace == "exact rounds"
+    is_awaited = scenario.work == "equal steps" and scenario.mode == "weights"  # also during an evaluation
+    absences = _SEPARATING if is_awaited else (*_SEPARATING, "evaluation")
+    has_waits = is_awaited or scenario.mode == "gradients" or scenario.pace in ("exact rounds", "delay")
     if has_waits:  # a peer that waits for its round keeps its share
         for peer in _survivors(run):
             totals[peer.steps[-1].slot + 1 if peer.steps else NUM_SLOTS :] += 1 / len(_survivors(run))
             for earlier, later in itertools.pairwise(peer.steps):
-                if not _disturbances(run, (*_SEPARATING, "evaluation"), earlier.at_s, later.at_s):
+                if not any(peer in each.peers for each in _disturbances(run, absences, earlier.at_s, later.at_s)):
                     totals[earlier.slot + 1 : later.slot] += 1 / len(_survivors(run))
     lost_s = SLOT_S * float((1 - totals)[is_kept].clamp(min=0).sum())
 

@@ -387,7 +387,7 @@ class FinalAverage:
 
     def _may_be_cut_off(self, vanished: Member) -> bool:
         is_counted = any(member.peer_index == vanished.peer_index for member in self._members.values())
-        return not is_counted and not self._membership.has_exited(vanished.peer_id)
+        return not is_counted and not self._membership.has_crashed(vanished.peer_id)
 
     def _known_members(self) -> list[Member]:
         """Returns those that had finished before this peer began, and then those that were present since."""

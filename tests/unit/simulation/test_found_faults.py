@@ -175,3 +175,21 @@ def test_rounds_with_a_fixed_delay_do_not_wait_for_a_peer_that_has_no_more_work(
     )
     settings = {"minimum": "set", "pace": "delay", "links": "changing", "slow_mbit_per_s": 4.0}
     assert violations(Scenario(peers=2, events=events, steps_s=(0.3, 0.3), **settings), seed=1823) == []
+
+
+def test_sleepers_do_not_take_the_end_of_the_others_for_a_crash():
+    events = (Event("freeze", "minority", "any", 10.94, 25.0, victims=(1, 2)),)
+    settings = {"message": "low rank", "pace": "interval", "work": "equal steps", "speeds": 10}
+    assert (
+        violations(Scenario(peers=4, events=events, steps_s=(0.052, 0.52, 0.141, 0.147), **settings), seed=2252) == []
+    )
+
+
+def test_survivors_soon_notice_the_death_of_whole_groups():
+    events = (
+        Event("freeze", "one", "start", 5.61, 25.0, victims=(1,)),
+        Event("broken connection", "minority", "download", 10.25, 2.0, victims=(7, 2, 1, 0)),
+        Event("death", "majority", "catching up", 10.28, 25.0, victims=(5, 4, 6, 3, 0, 7, 1), with_machine=True),
+    )
+    settings = {"groups": "grid", "pace": "delay", "work": "equal steps", "optimizer": "Adam"}
+    assert violations(Scenario(peers=8, events=events, steps_s=(1.04,) * 8, **settings), seed=2144) == []
