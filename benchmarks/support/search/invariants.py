@@ -183,7 +183,8 @@ def _check_members(run: Run) -> Iterator[str]:
             since_s = step.at_s - _SETTLE_S
             num_living = sum(each.died_s > since_s and each.started_s < step.at_s for each in run.peers)
             has_old_news = any(since_s < each.joined_s < step.at_s for each in run.peers)  # from before a download
-            is_settled = not has_old_news and not _disturbances(run, _SEPARATING, since_s, step.at_s)
+            had_slow_packets = _disturbances(run, _SEPARATING, since_s - _SETTLE_S, step.at_s)  # they delay a verdict
+            is_settled = not has_old_news and not had_slow_packets
             if step.num_members > num_living and is_settled:
                 yield f"recovery: {peer} still counts a dead member at {step.at_s:.0f} s"
                 break
@@ -201,7 +202,8 @@ def _check_result(run: Run) -> Iterator[str]:
         # With averaged gradients, a peer that has ended without them may lead with the same model.
         holders = [each for each in survivors if _bits_of(each) == _bits_of(averaged[0])]
         num_leaders = sum(each.is_leader for each in averaged) or sum(each.is_leader for each in holders)
-        if num_leaders != 1:
+        may_split = _disturbances(run, _SEPARATING, _first_end_s(run))  # its last messages, so that each side leads
+        if num_leaders != 1 and not (num_leaders and may_split):
             yield f"result: of {_names(averaged)}, {num_leaders} lead"
     if any(not each.model.weight.isfinite().all() for each in survivors):
         yield "result: a peer has ended with NaN"

@@ -238,7 +238,7 @@ class LagTracker:
             return  # on a grid, it has met other outdated models
 
         is_whole_swarm = len(result.group) >= len(self._view.training)
-        self.time.record_mean(is_whole_swarm=is_whole_swarm, present=self._view.find_training)
+        self.time.record_mean(result.group, is_whole_swarm=is_whole_swarm, present=self._view.find_training)
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
         self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)

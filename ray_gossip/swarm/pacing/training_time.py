@@ -39,6 +39,7 @@ class TrainingTime:
         self._num_steps = self._total_ms = 0
         self._shared_ms = 0  # until its latest mean
         self._shared_ms_by_lost_member: dict[int, int] = {}  # the same when it lost the peer with this index
+        self._shared_ms_by_groupmate: dict[int, int] = {}  # the same at its latest mean with that peer
         self._num_rounds_since_return = Counter[int]()
         self._unreported_ms = self._reported_ms = 0
 
@@ -88,12 +89,13 @@ class TrainingTime:
             self._shared_ms_by_lost_member.setdefault(index, self._shared_ms)
             del self._num_rounds_since_return[index]
 
-    def record_mean(self, *, is_whole_swarm: bool, present: Callable[[int], object]) -> None:
+    def record_mean(self, group: Iterable[int], *, is_whole_swarm: bool, present: Callable[[int], object]) -> None:
         """Records that the training up to the latest lap has gone into a mean.
 
         The mean of a smaller group may still be dropped, also if a lost member was part of it.
         """
         self._shared_ms = self._total_ms
+        self._shared_ms_by_groupmate |= dict.fromkeys(group, self._total_ms)
         self.paused_s = 0.0
         for index in [*filter(present, self._shared_ms_by_lost_member)]:
             self._num_rounds_since_return[index] += 1
@@ -104,11 +106,13 @@ class TrainingTime:
         """Forgets the training so far, which the loop itself has discarded."""
         self._shared_ms = self._total_ms
         self._shared_ms_by_lost_member.clear()
+        self._shared_ms_by_groupmate.clear()
 
     def drop(self, *, present: Callable[[int], object]) -> None:
         """Records that this peer takes the model of the present members, which lacks its training since they parted."""
         shared_ms = [each for index, each in self._shared_ms_by_lost_member.items() if present(index)]
-        self._unreported_ms += self._total_ms - min(shared_ms, default=self._shared_ms)
+        by_groupmates = [each for index, each in self._shared_ms_by_groupmate.items() if present(index)]
+        self._unreported_ms += self._total_ms - min([*shared_ms, max(by_groupmates, default=self._shared_ms)])
         self.record_replaced_weights()
 
         # A very slow peer drops each of its steps, and so does one that still takes the mean.

@@ -193,3 +193,14 @@ def test_survivors_soon_notice_the_death_of_whole_groups():
     )
     settings = {"groups": "grid", "pace": "delay", "work": "equal steps", "optimizer": "Adam"}
     assert violations(Scenario(peers=8, events=events, steps_s=(1.04,) * 8, **settings), seed=2144) == []
+
+
+def test_peers_that_have_averaged_only_with_each_other_report_what_the_final_average_drops():
+    events = (
+        Event("replacement", "minority", "last messages", 10.4, 25.0, victims=(3, 1, 11, 9, 2, 4)),
+        Event("cut", "majority", "any", 17.57, 2.0, victims=(3, 9, 5, 10, 8, 2, 1, 0, 6, 4)),
+    )
+    settings = {"groups": "grid", "minimum": "set", "message": "low rank", "work": "equal steps", "links": "changing"}
+    steps_s = (0.172, 1.56, 0.156, 0.289, 0.919, 0.258, 0.29, 0.212, 0.696, 0.446, 0.64, 0.331)
+    scenario = Scenario(peers=12, speeds=10, events=events, steps_s=steps_s, slow_mbit_per_s=0.8, **settings)
+    assert violations(scenario, seed=2554) == []
