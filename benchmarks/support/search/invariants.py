@@ -161,7 +161,8 @@ def _check_recovery(run: Run) -> Iterator[str]:
 def _is_ahead(run: Run, peer: Peer, at_s: float) -> bool:
     """With equal steps, a peer that has trained without others waits until they have taken as many steps."""
     counts = {each: sum(step.at_s < at_s for step in each.steps) for each in _survivors(run) if each.is_founder}
-    return run.scenario.work == "equal steps" and counts.get(peer, 0) > min(counts.values(), default=0) + 8
+    count = counts.get(peer, max(counts.values(), default=0))  # a joining peer follows the rounds of the foremost
+    return run.scenario.work == "equal steps" and count > min(counts.values(), default=0) + 8
 
 
 def _check_late_drops(run: Run) -> Iterator[str]:
@@ -269,12 +270,12 @@ def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]
     is_awaited = scenario.work == "equal steps" and scenario.mode == "weights"  # also during an evaluation
     absences = _SEPARATING if is_awaited else (*_SEPARATING, "evaluation")
     has_waits = is_awaited or scenario.mode == "gradients" or scenario.pace in ("exact rounds", "delay")
-    if has_waits:  # a peer that waits for its round keeps its share
-        for peer in _survivors(run):
-            totals[peer.steps[-1].slot + 1 if peer.steps else NUM_SLOTS :] += 1 / len(_survivors(run))
-            for earlier, later in itertools.pairwise(peer.steps):
-                if not any(peer in each.peers for each in _disturbances(run, absences, earlier.at_s, later.at_s)):
-                    totals[earlier.slot + 1 : later.slot] += 1 / len(_survivors(run))
+    for peer in _survivors(run):  # a peer keeps its share while it waits for a round, or takes a long step
+        if has_waits and peer.steps:
+            totals[peer.steps[-1].slot + 1 :] += 1 / len(_survivors(run))
+        for earlier, later in itertools.pairwise(peer.steps):
+            if not any(peer in each.peers for each in _disturbances(run, absences, earlier.at_s, later.at_s)):
+                totals[earlier.slot + 1 : later.slot] += 1 / len(_survivors(run))
     lost_s = SLOT_S * float((1 - totals)[is_kept].clamp(min=0).sum())
 
     # A model that lags by a few steps still counts, and so does one of a peer that was there all along.
