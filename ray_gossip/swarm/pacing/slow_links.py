@@ -32,7 +32,7 @@ class SlowLinkNotice:
         if self._num_rounds % _NUM_ROUNDS:
             return
 
-        groups = [reports for reports in self._by_group.values() if len(reports) >= _MIN_GROUP_ROUNDS]
+        groups = [*filter(_is_steady, self._by_group.values())]
         self._by_group.clear()
         for reports in groups:
             if statistics.median(each.fragment_share or 1.0 for each in reports) < 1:
@@ -58,6 +58,11 @@ class SlowLinkNotice:
             "parameter: use a faster link, or use it in fewer rounds (gossip.groups)",
             about=names,
         )
+
+
+def _is_steady(reports: Sequence[RoundReport]) -> bool:
+    """A group that has met only for a short time, as after a join, has not found its budget yet."""
+    return len(reports) >= _MIN_GROUP_ROUNDS and reports[-1].round - reports[0].round >= _NUM_ROUNDS // 2
 
 
 def _usual_mbit_per_s(reports: Sequence[RoundReport]) -> float:

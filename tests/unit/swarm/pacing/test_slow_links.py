@@ -12,8 +12,8 @@ FAST = {"fragment_share": 1.0, "bytes_sent": 10**6, "allreduce_s": 0.01}
 
 def notices_after(*rounds, peer_index=0):
     notice = SlowLinkNotice(notifier := Notifier())
-    for fields in 100 * rounds:
-        result = RoundResult(round=0, outcome="averaged", **fields)
+    for number, fields in enumerate(100 * rounds):
+        result = RoundResult(round=number, outcome="averaged", **fields)
         notice.record_round(
             result.to_report(peer_index=peer_index, began_at=0, ended_at=1, interval_steps=1, blocked_s=0.0)
         )
@@ -39,8 +39,9 @@ def test_pair_between_two_sites_is_named():
         [LIMITED | {"group": (0, 1, 2, 3), "slow_links": (index,)} for index in (1, 2, 3)],
         [LIMITED | {"group": (0, 1, 2, 3), "slow_links": late} for late in [(3,), (2, 3)]],
         [FAST | {"group": (0, 1, 2, 3), "slow_links": (3,)}],
+        [LIMITED | {"group": (0, 1, 2)}] * 16 + [FAST | {"group": (0, 2)}] * 80,
     ],
-    ids=["equal links", "late in turn", "several are often late", "it limits nothing"],
+    ids=["equal links", "late in turn", "several are often late", "it limits nothing", "a brief group"],
 )
 def test_nothing_is_said_without_a_link_that_limits(rounds):
     assert notices_after(*rounds) == []
