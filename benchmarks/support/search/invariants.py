@@ -223,8 +223,13 @@ def _first_end_s(run: Run) -> float:
 
 
 def _is_end_disturbed(run: Run) -> bool:
-    """Returns whether peers may have ended without knowing of each other. A machine that is off looks like a cut."""
-    if any(each.machine.is_off for each in run.peers) and _disturbances(run, _DEATHS, _first_end_s(run) - 135.0):
+    """Returns whether peers may have ended without knowing of each other.
+
+    A machine that is off looks like a cut, and a death near a cut looks like an end beyond it.
+    """
+    since_s = _first_end_s(run) - 160.0
+    is_unclear = any(each.machine.is_off for each in run.peers) or _disturbances(run, _SEPARATING, since_s)
+    if is_unclear and _disturbances(run, _DEATHS, since_s):
         return True
     return bool(_disturbances(run, _SEPARATING + _DEATHS, _first_end_s(run) - _SETTLE_S))
 
@@ -304,7 +309,8 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
         # The other model may have been trained earlier, while these peers slept.
         was_kept = ((trained_s > 0) & ~is_dropped)[is_dropped[:, slots].any(1), : slots[0]]
         parted_in = min((max(each.nonzero().flatten().tolist(), default=0) for each in was_kept), default=0)
-        around = slice(parted_in, slots[-1] + 2)
+        has_gone_on = trained_s[is_dropped[:, slots].any(1), slots[-1] + 1 :].any()  # or later, while they waited
+        around = slice(parted_in, slots[-1] + 2 if has_gone_on else NUM_SLOTS)
         dropped_s = float((trained_s * is_dropped)[:, slots].sum())
         kept_s = float((seconds * ~is_dropped)[:, around].sum())
         one_step_s = sum(each.step_s for each in run.peers if is_dropped[each.row, slots].any())  # of a missed round

@@ -2,7 +2,7 @@
 
 Each peer adds its own time once for each member that it reaches, because their training flows into its model too, also
 through other groups. If all are one group, only those of its latest round count. In smaller groups, none counts after a
-round that has failed. An outdated model has the weight 0, and moves all the way to the mean.
+round that has failed or stalled. An outdated model has the weight 0, and moves all the way to the mean.
 """
 
 from __future__ import annotations
@@ -193,10 +193,11 @@ class LagTracker:
         lost = peer_indices_in_causes(cause for cause in result.causes if cause.code in _OUT_OF_REACH)
         self.time.record_loss(lost)
         has_failed = result.outcome != "averaged" and Code.SCHEDULED_ALONE not in cause_codes(result.causes)
+        has_stalled = waiting_steps > max(PARTED_MAX_LAG, _SHORT_LAG_ROUNDS * interval_steps)
         if result.num_axes == 1:  # all peers are one group
             self._max_trainers = len(result.group)
         else:
-            self._max_trainers = 1 if has_failed else None
+            self._max_trainers = 1 if has_failed or has_stalled else None
         if result.outcome == "averaged":
             self._record_interval(result, local_step, interval_steps)
             self._take_worth_of_mean(result, local_step + waiting_steps)
@@ -237,8 +238,9 @@ class LagTracker:
         elif self.is_taking_mean and min(each.lag_behind(self._best) for each in (worth, self.worth(local_step))) > 0:
             return  # on a grid, it has met other outdated models
 
-        is_whole_swarm = len(result.group) >= len(self._view.training)
-        self.time.record_mean(result.group, is_whole_swarm=is_whole_swarm, present=self._view.find_training)
+        if not result.is_only_sender:  # the model of a listener may still outdate this one
+            is_whole_swarm = len(result.group) >= len(self._view.training)
+            self.time.record_mean(result.group, is_whole_swarm=is_whole_swarm, present=self._view.find_training)
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
         self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)

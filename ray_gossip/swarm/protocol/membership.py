@@ -119,7 +119,7 @@ class Membership:
         self._silent_s: dict[str, float] = {}  # members that owe an answer
         self._unreachable = set[str]()  # those of them to which a packet has failed at once
         self._exited = set[str]()  # members whose machines have refused a connection, so that their process has ended
-        self._lost_at: dict[str, float] = {}  # members that may hold this peer dead
+        self._out_of_contact_at = -math.inf  # for so long that a member may have held this peer dead
         self._tick_at = self._pinged_dead_at = clock() + _TICK_S
 
     # ---- the view -------------------------------------------------------------------------------------------------
@@ -176,8 +176,8 @@ class Membership:
         return peer_id in self._exited
 
     def has_crashed(self, peer_id: str) -> bool:
-        """Returns whether a member has exited while in contact, so that it cannot have finished without this peer."""
-        return peer_id in self._exited and peer_id not in self._lost_at
+        """Returns whether a member has exited, and cannot have finished while this peer was asleep or cut off."""
+        return peer_id in self._exited and self.clock() > self._out_of_contact_at + _RECENT_S + 2 * DEAD_S
 
     def owes_answer(self, peer_id: str) -> bool:
         return peer_id in self._silent_s
@@ -389,8 +389,6 @@ class Membership:
         self._unreachable.discard(peer_id)
         self._exited.discard(peer_id)
         self._silent_s.pop(peer_id, None)
-        if self._heard_at[peer_id] > self._lost_at.get(peer_id, math.inf) + DEAD_S:  # earlier packets may be old
-            del self._lost_at[peer_id]
 
     # ---- the table ------------------------------------------------------------------------------------------------
 
@@ -416,6 +414,8 @@ class Membership:
             self._news[member.peer_id] = source
         if member.status == "dead":
             self.disconnects.append(member.peer_id)
+            if member.peer_id not in self._exited:
+                self._out_of_contact_at = self.clock()
         if member.status != "alive":
             self._gone_at[member.peer_id] = self.clock()
             if len(self._gone_at) > _MAX_GONE:
@@ -432,7 +432,6 @@ class Membership:
         member = self._records.pop(peer_id)
         self._unreachable.discard(peer_id)
         self._exited.discard(peer_id)
-        self._lost_at.pop(peer_id, None)
         self._replace_in_view(member, None)
         del self._ids_by_bucket[_bucket_of(peer_id)][peer_id]
         if self._by_peer_index.get(member.peer_index) is member:
@@ -461,7 +460,7 @@ class Membership:
         if not self.has_joined or self.own.left:
             return math.inf
         if now >= self._tick_at + DEAD_S:  # this peer was suspended
-            self._lost_at |= {member.peer_id: now for member in self.view.present}
+            self._out_of_contact_at = now
         if now >= self._tick_at:  # ticks count, not seconds: a peer that was suspended has not listened meanwhile
             self._detect_failures()
             self._tick_at = now + _TICK_S + self.latency_s
@@ -510,8 +509,6 @@ class Membership:
         for peer_id, silent_s in list(self._silent_s.items()):
             self._silent_s[peer_id] = silent_s + _TICK_S
             is_awaited = silent_s < self._records[peer_id].max_silence_s and peer_id not in self._exited
-            if silent_s >= DEAD_S and peer_id not in self._exited:
-                self._lost_at[peer_id] = self.clock()
             if silent_s >= DEAD_S and not is_awaited:
                 self._store(self._records[peer_id]._replace(status="dead"), source=self.own.peer_id)
         # The first request may have been sent just before this tick.

@@ -204,3 +204,24 @@ def test_peers_that_have_averaged_only_with_each_other_report_what_the_final_ave
     steps_s = (0.172, 1.56, 0.156, 0.289, 0.919, 0.258, 0.29, 0.212, 0.696, 0.446, 0.64, 0.331)
     scenario = Scenario(peers=12, speeds=10, events=events, steps_s=steps_s, slow_mbit_per_s=0.8, **settings)
     assert violations(scenario, seed=2554) == []
+
+
+def test_joiner_gains_no_worth_from_a_round_that_stalls():
+    events = (
+        Event("cut", "one", "download", 6.37, 25.0, victims=(1,)),
+        Event("freeze", "founder", "download", 13.38, 25.0, victims=(0,)),
+        Event("dead network process", "one", "download", 23.65, 8.0, victims=(0,)),
+    )
+    settings = {"groups": "changing", "message": "fragments", "pace": "outer momentum", "links": "slow"}
+    scenario = Scenario(peers=4, events=events, steps_s=(0.52,) * 4, slow_mbit_per_s=4.0, **settings)
+    assert violations(scenario, seed=186) == []
+
+
+def test_peer_reports_dropped_training_that_only_a_listener_had_received():
+    events = (
+        Event("cut", "majority", "catching up", 9.26, 25.0, victims=(5, 2, 3, 0, 4)),
+        Event("death", "minority", "last messages", 19.4, 8.0, victims=(4, 2, 0)),
+    )
+    settings = {"minimum": "set", "optimizer": "Adam", "speeds": 10, "links": "slow", "slow_mbit_per_s": 0.8}
+    scenario = Scenario(peers=6, events=events, steps_s=(1.677, 0.738, 0.247, 2.035, 2.467, 0.504), **settings)
+    assert violations(scenario, seed=3379) == []
