@@ -259,7 +259,7 @@ class GradientEngine(PeerEngine):
         kinds = self.exchange.decode(result.plan) if result.outcome == "averaged" else []
         self.history = self.history.extend(result.plan.reference_id, trained_ms=result.plan.trained_ms)
         self._time.record_loss({*self._group} - {*result.group, self.peer_index})
-        self._time.record_mean(result.group, is_whole_swarm=True, present=result.group.__contains__)
+        self._time.record_mean(result.group, is_complete=True, present=result.group.__contains__)
 
         members = self._parse_members(result) or [own]
         if self.peer_index in result.group:

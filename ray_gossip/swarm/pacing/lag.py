@@ -239,8 +239,8 @@ class LagTracker:
             return  # on a grid, it has met other outdated models
 
         if not result.is_only_sender:  # the model of a listener may still outdate this one
-            is_whole_swarm = len(result.group) >= len(self._view.training)
-            self.time.record_mean(result.group, is_whole_swarm=is_whole_swarm, present=self._view.find_training)
+            is_complete = len(result.group) >= len(self._view.training) and agreed.share == 1 and not agreed.is_low_rank
+            self.time.record_mean(result.group, is_complete=is_complete, present=self._view.find_training)
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
         self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)

@@ -89,17 +89,19 @@ class TrainingTime:
             self._shared_ms_by_lost_member.setdefault(index, self._shared_ms)
             del self._num_rounds_since_return[index]
 
-    def record_mean(self, group: Iterable[int], *, is_whole_swarm: bool, present: Callable[[int], object]) -> None:
+    def record_mean(self, group: Iterable[int], *, is_complete: bool, present: Callable[[int], object]) -> None:
         """Records that the training up to the latest lap has gone into a mean.
 
-        The mean of a smaller group may still be dropped, also if a lost member was part of it.
+        Args:
+            is_complete: the mean has all peers and all parameters. After any other, a member that was lost may still
+                outdate this peer's training.
         """
         self._shared_ms = self._total_ms
         self._shared_ms_by_groupmate |= dict.fromkeys(group, self._total_ms)
         self.paused_s = 0.0
         for index in [*filter(present, self._shared_ms_by_lost_member)]:
             self._num_rounds_since_return[index] += 1
-            if is_whole_swarm or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
+            if is_complete or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
                 del self._shared_ms_by_lost_member[index], self._num_rounds_since_return[index]
 
     def record_replaced_weights(self) -> None:

@@ -225,3 +225,10 @@ def test_peer_reports_dropped_training_that_only_a_listener_had_received():
     settings = {"minimum": "set", "optimizer": "Adam", "speeds": 10, "links": "slow", "slow_mbit_per_s": 0.8}
     scenario = Scenario(peers=6, events=events, steps_s=(1.677, 0.738, 0.247, 2.035, 2.467, 0.504), **settings)
     assert violations(scenario, seed=3379) == []
+
+
+def test_peer_reports_dropped_training_of_which_low_rank_had_sent_little():
+    events = (Event("cut of a pair", "founder", "any", 8.18, 25.0, victims=(0,)),)
+    settings = {"message": "low rank", "pace": "delay", "work": "equal steps", "links": "changing", "latency": "far"}
+    scenario = Scenario(peers=2, speeds=3, events=events, steps_s=(0.3, 0.1), slow_mbit_per_s=0.25, **settings)
+    assert violations(scenario, seed=3838) == []
