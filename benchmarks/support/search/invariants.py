@@ -335,12 +335,13 @@ def _check_work_beside_sleepers(run: Run, dropped_s: Tensor) -> Iterator[str]:
         return
     for freeze in _disturbances(run, ["freeze"]):
         nearby = _disturbances(run, _SEPARATING, freeze.began_s - SLOT_S, freeze.ended_s + SLOT_S)
+        pauses = _disturbances(run, ["freeze", "evaluation"], freeze.began_s - _SETTLE_S, freeze.ended_s)
         first, last = (max(0, int((each - run.first_step_s) / SLOT_S)) for each in (freeze.began_s, freeze.ended_s))
         # The sleepers train for an interval before they meet it, and together that may be more.
         until_round_s = run.scenario.config["gossip"].get("steps", 1) * sum(each.step_s for each in freeze.peers)
         for peer in _survivors(run):
             lost_s = float(dropped_s[peer.row, first : last + 1].sum())
-            is_awake = peer.is_founder and peer not in freeze.peers
+            is_awake = peer.is_founder and not any(peer in each.peers for each in pauses)
             if nearby == [freeze] and is_awake and lost_s > max(SLOT_S + peer.step_s, until_round_s):
                 yield f"lost work: {peer} has dropped {lost_s:.0f} s of training for peers that slept"
 
