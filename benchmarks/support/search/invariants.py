@@ -286,6 +286,8 @@ def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]
     # A model that lags by a few steps still counts, and so does one of a peer that was there all along.
     step_s = statistics.median(run.scenario.steps_s)
     allowed_s = 3.0 + 2 * max(run.scenario.steps_s)
+    if scenario.groups == "listed" and scenario.speeds > 3:  # the far end of a chain may use up its whole lag
+        allowed_s += 64 * min(scenario.steps_s) / len(_survivors(run))
     for each in run.disturbances:
         lag_s = min(each.ended_s - each.began_s, (64 if each.kind == "evaluation" else 12) * step_s + _ROUND_S)
         num_members = sum(peer.is_founder or peer.joined_s < each.began_s for peer in _survivors(run))

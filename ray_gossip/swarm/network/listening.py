@@ -64,6 +64,7 @@ class Listener:
         self._lone_axes = set[int]()
         self._num_own_rounds = 0
         self._sent_at = Counter[int]()  # by axis: that number, when the trainer has last sent along it
+        self._matchmaking_s = 0.0  # of the latest round
         self._missed: list[MissedRound] = []
 
     def can_reach(self, round: int) -> bool:
@@ -152,14 +153,16 @@ class Listener:
         if num_turns_missed >= _TURNS_UNTIL_PATIENT:
             patience_s += (num_axes - 1) * interval_s
 
+        # If a slower groupmate holds it up in each turn, listening would cut both off from the rest of a chain.
+        is_awaited = num_turns_missed >= _TURNS_UNTIL_AWAITED or self._matchmaking_s > trainer.usual_step_s
         left_s = trainer.usual_step_s - trainer.pause_s
-        if is_slow and left_s > patience_s and num_turns_missed < _TURNS_UNTIL_AWAITED:
+        if is_slow and left_s > patience_s and not is_awaited:
             return patience_s if trainer.is_between_steps else 0.0
         return left_s + patience_s + _CORE_WAIT_FACTOR * (trainer.usual_step_s - trainer.running_step_s)
 
     def _follow(self, result: RoundResult) -> None:
         """Changes the id of a reference as the trainer will."""
-        self._next_round = result.round + 1
+        self._next_round, self._matchmaking_s = result.round + 1, result.matchmaking_s
         axis, agreed = self._axis(result.round), result.plan
         self._lone_axes.discard(axis)
         if result.causes and Code.SCHEDULED_ALONE in cause_codes(result.causes):

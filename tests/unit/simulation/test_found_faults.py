@@ -232,3 +232,10 @@ def test_peer_reports_dropped_training_of_which_low_rank_had_sent_little():
     settings = {"message": "low rank", "pace": "delay", "work": "equal steps", "links": "changing", "latency": "far"}
     scenario = Scenario(peers=2, speeds=3, events=events, steps_s=(0.3, 0.1), slow_mbit_per_s=0.25, **settings)
     assert violations(scenario, seed=3838) == []
+
+
+def test_chain_stays_connected_through_a_peer_that_waits_for_a_very_slow_one():
+    events = (Event("death", "minority", "any", 22.01, 8.0, victims=(4, 0, 3, 5)),)
+    settings = {"groups": "listed", "message": "2bit", "optimizer": "Adam", "speeds": 10}
+    steps_s = (1.054, 0.828, 0.329, 0.472, 0.483, 0.891, 0.378, 3.289)
+    assert violations(Scenario(peers=8, events=events, steps_s=steps_s, **settings), seed=4448) == []
