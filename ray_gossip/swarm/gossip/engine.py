@@ -265,6 +265,9 @@ class GossipEngine(PeerEngine):
         saved = {name: concatenate_on_cpu(pieces) for name, pieces in self._averaging_state().items()}
         worth = self.pacer.lag.worth(self._latest_step)
         saved["trained_ms"] = torch.tensor([worth.trained_ms, worth.parted_at_ms], device="cpu")
+        if self.pacer.lag.time.lost_members:
+            unshared_ms = self.pacer.lag.time.unshared_ms(present=self.network.view.find_training)
+            saved["unshared_ms"] = torch.tensor([unshared_ms], device="cpu")
         if extra_age := worth.age - self._latest_step:
             saved["extra_age"] = torch.tensor([extra_age], dtype=torch.float32, device="cpu")
         return saved
@@ -272,6 +275,7 @@ class GossipEngine(PeerEngine):
     def load_averaging_state(self, saved: AveragingState) -> None:
         self.gain_control.load_state(saved)
         self.exchange.load_averaging_state(saved)
+        self.pacer.lag.time.record_saved_training(int(saved.get("unshared_ms", 0)))
         trained_ms, parted_at_ms = map(int, saved.get("trained_ms", (0, 0)))
         self.pacer.lag.set_worth(Worth(trained_ms, int(saved.get("extra_age", 0)), parted_at_ms), 0)
 

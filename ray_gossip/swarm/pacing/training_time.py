@@ -83,6 +83,16 @@ class TrainingTime:
         """The indices of the peers that have not got this peer's training since it lost them."""
         return self._shared_ms_by_lost_member.keys()
 
+    def unshared_ms(self, *, present: Callable[[int], object]) -> int:
+        """Returns the training that the present members may lack."""
+        by_lost = [each for index, each in self._shared_ms_by_lost_member.items() if present(index)]
+        by_groupmates = [each for index, each in self._shared_ms_by_groupmate.items() if present(index)]
+        return self._total_ms - min([*by_lost, max(by_groupmates, default=self._shared_ms)])
+
+    def record_saved_training(self, unshared_ms: int) -> None:
+        """Adds the training that only the checkpoint of this peer holds."""
+        self._total_ms += unshared_ms
+
     def record_loss(self, peer_indices: Iterable[int]) -> None:
         """Records that these members get none of this peer's training from now on."""
         for index in peer_indices:
@@ -112,9 +122,7 @@ class TrainingTime:
 
     def drop(self, *, present: Callable[[int], object]) -> None:
         """Records that this peer takes the model of the present members, which lacks its training since they parted."""
-        shared_ms = [each for index, each in self._shared_ms_by_lost_member.items() if present(index)]
-        by_groupmates = [each for index, each in self._shared_ms_by_groupmate.items() if present(index)]
-        self._unreported_ms += self._total_ms - min([*shared_ms, max(by_groupmates, default=self._shared_ms)])
+        self._unreported_ms += self.unshared_ms(present=present)
         self.record_replaced_weights()
 
         # A very slow peer drops each of its steps, and so does one that still takes the mean.

@@ -121,12 +121,23 @@ def _find_best_mean(means: list[PartialMean]) -> PartialMean:
     return max((mean for mean in latest if mean.best.worth == worth), key=lambda mean: mean.best)
 
 
+def _spare_majority(means: list[PartialMean], best: PartialMean) -> PartialMean:
+    """Returns the best mean, changed so that it cannot outdate a majority whose chains of steps are as long.
+
+    Where groups mix slowly, as on a ring, the estimates of the worth drift apart even if all peers do the same work.
+    """
+    lenient = best._replace(best=best.best._replace(outdates_only_younger=True))
+    num_kept = sum(mean.weight for mean in means if not mean.is_outdated_by(best))
+    num_spared = sum(mean.weight for mean in means if not mean.is_outdated_by(lenient)) - num_kept
+    return lenient if num_spared > num_kept else best
+
+
 def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
     holders = tuple(holder for cell in cells if (holder := _find_mean_holder(cell)) is not None)
     if len(holders) < len(cells):
         return None
     means = [holder.mean for holder in holders if holder.mean is not None]
-    latest = _find_best_mean(means)
+    latest = _spare_majority(means, _find_best_mean(means))
     weights = tuple(0 if mean.is_outdated_by(latest) else mean.weight for mean in means)
     step_id = _step_id(holders)
     result = PartialMean(level, sum(weights), step_id, latest.generation, latest.best)

@@ -34,8 +34,11 @@ class FinalWorth(NamedTuple):
     worth: Worth = Worth()
     local_step: Count = 0
     max_lag_if_stopped_early: Count = NO_MAX_LAG
+    outdates_only_younger: bool = False  # set in a mean if this model would otherwise outdate most of the swarm
 
     def is_outdated_by(self, best: FinalWorth) -> bool:
+        if best.outdates_only_younger and self.worth.max_lag and self.worth.age >= best.worth.age:
+            return False
         lag = min(self.worth.lag_behind(best.worth), best.local_step - self.local_step)
         return self.worth.is_outdated_by(best.worth) or lag > self.max_lag_if_stopped_early
 

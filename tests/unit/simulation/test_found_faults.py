@@ -239,3 +239,15 @@ def test_chain_stays_connected_through_a_peer_that_waits_for_a_very_slow_one():
     settings = {"groups": "listed", "message": "2bit", "optimizer": "Adam", "speeds": 10}
     steps_s = (1.054, 0.828, 0.329, 0.472, 0.483, 0.891, 0.378, 3.289)
     assert violations(Scenario(peers=8, events=events, steps_s=steps_s, **settings), seed=4448) == []
+
+
+def test_resumed_peer_reports_the_saved_training_that_it_drops():
+    events = (
+        Event("cut of a pair", "founder", "any", 11.56, 25.0, victims=(0,)),
+        Event("cut", "minority", "any", 16.4, 8.0, victims=(3, 0)),
+        Event("resume", "majority", "any", 20.22, 2.0, victims=(1, 0, 4)),
+    )
+    settings = {"groups": "changing", "message": "float32", "pace": "exact rounds", "work": "equal steps"}
+    settings |= {"optimizer": "Adam", "speeds": 10, "links": "slow", "latency": "far", "slow_mbit_per_s": 4.0}
+    scenario = Scenario(peers=5, events=events, steps_s=(0.112, 0.065, 0.308, 0.65, 0.065), **settings)
+    assert violations(scenario, seed=5071) == []

@@ -85,6 +85,18 @@ def test_all_peers_end_with_mean_of_models_that_are_not_outdated(num_peers, late
     assert peers[0].protocol.final_average.outdated_peers.keys() == {*range(num_peers)} - {*latest}
 
 
+@pytest.mark.parametrize(("num_better", "age", "num_kept"), [(2, 500, 5), (3, 500, 3), (2, 499, 2)])
+def test_higher_worth_does_not_outdate_a_majority_of_the_same_age(num_better, age, num_kept):
+    simulation, peers = start(5, steps=1000)
+    for index, peer in enumerate(peers):
+        worth = Worth(90_000, 500, 1000) if index < num_better else Worth(60_000, age, 2000)
+        peer.worth = FinalWorth(worth._replace(step_ms=100, max_lag=64), local_step=500)
+    mean = statistics.fmean(peer.model.value for peer in peers[:num_kept])
+    finish(simulation, peers)
+    assert_one_model(peers, mean)
+    assert peers[0].protocol.final_average.outdated_peers.keys() == {*range(num_kept, 5)}
+
+
 @pytest.mark.parametrize("victim", [0, 16, 19])
 def test_survivors_get_their_exact_mean_and_name_dead_peer(victim):
     simulation, peers = start(20, steps=1000)
