@@ -168,7 +168,7 @@ def _choose_budget(
     waiting_bits = conditions.pace.bits
     if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
         budget = min(budget, max(waiting_bits or ENOUGH_BITS, free, fewest))
-    if waiting_bits:  # steps wait for these bits, however long they take
+    if waiting_bits and is_ready:  # steps wait for these bits, however long they take, but not for a new reference
         wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
     return budget, fewest if is_ready else 32, wanted
 

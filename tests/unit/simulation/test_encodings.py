@@ -60,9 +60,9 @@ def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     died_at_s = training.now_s
     for machine in training.machines[1:3]:  # the others form another grid
         machine.kill()
-    training.run(900)  # the trials of the vote make it begin again, which costs six minutes
+    training.run(900)
     averaged = averaged_since(training.trainers[0], died_at_s)
-    assert len(averaged) > 900 / 8
+    assert len(averaged) > 900 / 4
 
     # A vote for waiting sets the bits of its rounds. A group agrees on its bits one turn ahead.
     waited = {each.round for trainer in training.trainers for each in trainer.reports if each.staleness_steps == 0}
