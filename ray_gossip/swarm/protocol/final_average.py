@@ -122,7 +122,7 @@ def _find_best_mean(means: list[PartialMean]) -> PartialMean:
 
 
 def _spare_majority(means: list[PartialMean], best: PartialMean) -> PartialMean:
-    """Returns the best mean, changed so that it cannot outdate a majority whose chains of steps are as long.
+    """Returns the best mean, changed so that it cannot outdate a majority of at least its own age.
 
     Where groups mix slowly, as on a ring, the estimates of the worth drift apart even if all peers do the same work.
     """

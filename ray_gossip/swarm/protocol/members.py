@@ -37,7 +37,8 @@ class FinalWorth(NamedTuple):
     outdates_only_younger: bool = False  # set in a mean if this model would otherwise outdate most of the swarm
 
     def is_outdated_by(self, best: FinalWorth) -> bool:
-        if best.outdates_only_younger and self.worth.max_lag and self.worth.age >= best.worth.age:
+        allows_lag = self.worth.max_lag > 0  # averaged gradients allow none
+        if best.outdates_only_younger and allows_lag and self.worth.age >= best.worth.age:
             return False
         lag = min(self.worth.lag_behind(best.worth), best.local_step - self.local_step)
         return self.worth.is_outdated_by(best.worth) or lag > self.max_lag_if_stopped_early

@@ -119,7 +119,7 @@ class Membership:
         self._silent_s: dict[str, float] = {}  # members that owe an answer
         self._unreachable = set[str]()  # those of them to which a packet has failed at once
         self._exited = set[str]()  # members whose machines have refused a connection, so that their process has ended
-        self._out_of_contact_at = -math.inf  # for so long that a member may have held this peer dead
+        self._out_of_contact_at = -math.inf  # when this peer last woke, or lost a member without seeing its exit
         self._tick_at = self._pinged_dead_at = clock() + _TICK_S
 
     # ---- the view -------------------------------------------------------------------------------------------------
