@@ -7,13 +7,15 @@ import socket
 import subprocess
 import sys
 import sysconfig
+import threading
+import time
 from functools import partial
 
 import psutil
 import pytest
 
 from benchmarks.support.real_peers import start_swarm
-from ray_gossip.swarm.network import channel, parallel_tcp
+from ray_gossip.swarm.network import channel, connections, parallel_tcp
 from tests.pages import ROOT
 from tests.swarm.changed import PatchedPeer
 from tests.swarm.swarms import blocking, gossip, network_pid
@@ -61,6 +63,39 @@ def test_channel_whose_further_connections_fail_goes_on_with_one(tmp_path, faili
         assert "averaged" not in {each.report.outcome for each in peers.call_all(gossip)}
         assert average(peers) == [(), ()]
         assert peers.call_all(connections_of) == [1, 1]
+
+
+def fail_and_accept_late(folder, peer_index):
+    """The first connection breaks at the end that dials, before the other end has taken it over."""
+    count_as_far(folder, peer_index)
+    dial, accept = connections.dial, connections.accept
+    has_called, has_accepted_again = threading.Event(), threading.Event()
+
+    def dial_and_break(*arguments):
+        dialed = dial(*arguments)
+        if not has_called.is_set():
+            has_called.set()
+            dialed.abort()
+        return dialed
+
+    def accept_late(*arguments):
+        is_first = not has_called.is_set()
+        has_called.set()
+        accepted = accept(*arguments)
+        if is_first:
+            has_accepted_again.wait()
+        else:
+            has_accepted_again.set()
+            time.sleep(0.2)
+        return accepted
+
+    connections.dial, connections.accept = dial_and_break, accept_late
+
+
+def test_connection_of_a_failed_round_does_not_reach_the_next_one(tmp_path):
+    with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, fail_and_accept_late, tmp_path)) as peers:
+        assert "averaged" not in {each.report.outcome for each in peers.call_all(gossip)}
+        assert average(peers) == [(), ()]
 
 
 @pytest.mark.slow

@@ -155,6 +155,7 @@ class ConnectionPool:
     def disconnect(self, peer_id: str) -> None:
         """Closes the connection to a peer. An all-reduce that waits for that peer fails at once."""
         self.poller.disconnect(peer_id)
+        self._stop_listening(peer_id, is_for_download=False)
         if peer_id in self._awaited:
             self._awaited[peer_id].cancel()
 
@@ -267,18 +268,20 @@ class ConnectionPool:
         if not wanted.is_successor and not wanted.is_for_download:
             self._keys[peer_id] = reply.key
 
-        purpose = peer_id, wanted.is_for_download
-        if (before := self._listening.pop(purpose, None)) is not None:  # a repeated request replaces the earlier one
-            with contextlib.suppress(OSError):
-                before.shutdown(socket.SHUT_RDWR)
+        self._stop_listening(peer_id, is_for_download=wanted.is_for_download)  # a request replaces the earlier one
         with suppress_and_log(logger, f"listen on {wanted.address}", OSError, ValueError, SwarmError):
             listening, ports = self._open_listener(wanted.address)
-            self._listening[purpose] = listening
+            self._listening[peer_id, wanted.is_for_download] = listening
             reply = reply._replace(port=listening.getsockname()[1])
             task = asyncio.create_task(self._accept_direct_connection(peer_id, listening, ports, wanted, reply))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(reply)])
+
+    def _stop_listening(self, peer_id: str, *, is_for_download: bool) -> None:
+        if (listening := self._listening.pop((peer_id, is_for_download), None)) is not None:
+            with contextlib.suppress(OSError):
+                listening.shutdown(socket.SHUT_RDWR)
 
     def _open_listener(self, address: str) -> tuple[socket.socket, PortReserver]:
         try:
@@ -307,13 +310,15 @@ class ConnectionPool:
             return
         finally:
             ports.release()
-            if self._listening.get(purpose := (peer_id, wanted.is_for_download)) is listening:
+            if is_still_wanted := self._listening.get(purpose := (peer_id, wanted.is_for_download)) is listening:
                 del self._listening[purpose]
 
         if wanted.is_for_download:
             await self._serve_download(peer_id, self._pass_emulated_link(channel))
-        else:
+        elif is_still_wanted:
             self._add_channel(peer_id, channel, is_successor=wanted.is_successor)
+        else:  # the dialer has given it up, and the next round would fail on it
+            channel.close()
 
     async def _accept_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = stream.peer_id.to_base58()
