@@ -141,12 +141,12 @@ def _check_recovery(run: Run) -> Iterator[str]:
 
     steps = {peer: [each for each in peer.steps if began_s <= each.at_s < ended_s] for peer in peers}
     idle_from_s = began_s - (_LONGEST_LOAN_S if scenario.work == "shared" and scenario.links != "fast" else 0.0)
-    expected = [peer for peer in peers if not _is_ahead(run, peer, began_s)]
+    expected = [peer for peer in peers if _steps_ahead(run, peer, began_s) <= 8]
     if idle := [peer for peer in expected if not any(idle_from_s <= each.at_s < ended_s for each in peer.steps)]:
         yield f"recovery: {_names(idle)} took no step from {idle_from_s:.0f} to {ended_s:.0f} s"
     elif scenario.links == "fast" and scenario.latency == "near":
         slowest_s = max(each.step_s for each in peers)
-        num_steps = min(len(steps[each]) for each in expected)
+        num_steps = min(len(steps[each]) + _steps_ahead(run, each, began_s) for each in expected)
         if (share := num_steps * slowest_s / window_s) < 0.6:
             yield f"recovery: the swarm has {share:.0%} of its speed from {began_s:.0f} to {ended_s:.0f} s"
 
@@ -158,11 +158,11 @@ def _check_recovery(run: Run) -> Iterator[str]:
             yield f"recovery: {_names(alone)} did not average from {began_s:.0f} to {ended_s:.0f} s"
 
 
-def _is_ahead(run: Run, peer: Peer, at_s: float) -> bool:
+def _steps_ahead(run: Run, peer: Peer, at_s: float) -> int:
     """With equal steps, a peer that has trained without others waits until they have taken as many steps."""
     counts = {each: sum(step.at_s < at_s for step in each.steps) for each in _survivors(run) if each.is_founder}
     count = counts.get(peer, max(counts.values(), default=0))  # a joining peer follows the rounds of the foremost
-    return run.scenario.work == "equal steps" and count > min(counts.values(), default=0) + 8
+    return count - min(counts.values(), default=0) if run.scenario.work == "equal steps" else 0
 
 
 def _check_late_drops(run: Run) -> Iterator[str]:

@@ -206,6 +206,7 @@ class Membership:
             elif member.peer_id not in self._records:
                 self._store(member)
         self.has_joined = True
+        self._tick_at = max(self._tick_at, self.clock())  # or a long download would look like a suspension
         self.update(**fields)
         for member in self.sample_of_others(1):  # a peer that is no member yet gets no news
             self.sync_with(member.peer_id)

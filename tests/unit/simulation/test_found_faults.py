@@ -251,3 +251,13 @@ def test_resumed_peer_reports_the_saved_training_that_it_drops():
     settings |= {"optimizer": "Adam", "speeds": 10, "links": "slow", "latency": "far", "slow_mbit_per_s": 4.0}
     scenario = Scenario(peers=5, events=events, steps_s=(0.112, 0.065, 0.308, 0.65, 0.065), **settings)
     assert violations(scenario, seed=5071) == []
+
+
+def test_joiner_with_a_long_download_reports_averaged_after_a_crash_of_the_majority():
+    events = (
+        Event("rewind", "founder", "any", 10.18, 8.0, victims=(0,), with_machine=True),
+        Event("death", "majority", "catching up", 11.08, 2.0, victims=(1, 2, 3, 4)),
+    )
+    settings = {"alpha": 0.5, "optimizer": "Adam", "speeds": 3, "links": "slow", "slow_mbit_per_s": 0.25}
+    scenario = Scenario(peers=5, events=events, steps_s=(0.442, 0.681, 1.126, 0.375, 0.385), **settings)
+    assert violations(scenario, seed=5261) == []
