@@ -196,6 +196,8 @@ class GroupFormation:
             self._remove(sender, Cause(Code.AHEAD))
         elif self._has_other_generation(proposal):  # it removes this peer too, and each side may form a group
             self._remove(sender, Cause(Code.OTHER_GENERATION))
+        elif self._is_from_poorly_connected_peer(proposal):
+            self._remove(sender, Cause(Code.OTHER_VIEW))
         elif short_id(self._own.peer_id) in members:
             earlier = self._proposals.get(sender, proposal)
             self._proposals[sender] = min(proposal, earlier, key=lambda each: len(each.members))
@@ -229,6 +231,12 @@ class GroupFormation:
     def _has_other_generation(self, proposal: Proposal) -> bool:
         """In a round of gradients, the history decides instead."""
         return proposal.generation != self._own.generation and self._plan.kind != "gradients"
+
+    def _is_from_poorly_connected_peer(self, proposal: Proposal) -> bool:
+        """Returns whether most of the group is silent only for the sender, which would then split the others."""
+        silent = {cause.peer_index for cause in proposal.absent if cause.code is Code.SILENT}
+        audible = [each for each in self._remaining.values() if not self._membership.owes_answer(each.peer_id)]
+        return sum(each.peer_index in silent for each in [self._own, *audible]) > len(proposal.members) > 1
 
     def fall_back(self) -> None:
         """Sends this peer's proposal in packets, because its header does not suffice."""

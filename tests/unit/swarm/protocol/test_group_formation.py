@@ -47,6 +47,23 @@ def test_member_that_never_agrees_on_smaller_group_is_removed():
     assert (formation.includes("B"), formation.includes("C")) == (True, False)
 
 
+@pytest.mark.parametrize(
+    ("heard_by_sender", "owing", "kept"),
+    [("AB", "", "CDE"), ("BC", "", "CDE"), ("AB", "CDE", "B"), ("ABC", "", "BC")],
+    ids=["this peer is heard", "this peer is not heard", "both miss the others", "most are heard"],
+)
+def test_peer_that_hears_few_members_does_not_split_the_others(heard_by_sender, owing, kept):
+    members = [member(name, index) for index, name in enumerate("ABCDE")]
+    membership = joined_peer(*members, clock=lambda: 0.0).membership
+    formation = GroupFormation(membership, Stage(0), members, min_size=2, deadline=DEADLINE_S, plan=WEIGHTS_PLAN)
+    for name in owing:
+        membership.expect_answer(name)
+
+    silent = [Cause(Code.SILENT, peer_index=each.peer_index) for each in members if each.peer_id not in heard_by_sender]
+    formation.receive("B", proposal(heard_by_sender, tuple(silent)))
+    assert "".join(filter(formation.includes, "BCDE")) == kept
+
+
 EQUAL, PAUSED = {"max_pause_s": 9.0}, {"max_pause_s": 9.0, "is_paused": True}
 
 
