@@ -65,8 +65,11 @@ class BitBudget:
 
     @property
     def seconds_per_bit(self) -> float | None:
-        """What the fastest recent all-reduce took for each bit of a parameter. None before the first."""
-        return min((seconds / bits for bits, seconds in self._recent), default=None)
+        """What the faster of the last two all-reduces took for each bit of a parameter. None before the first.
+
+        Earlier ones may have had other members, and each round of a group that has become slow lasts long.
+        """
+        return min((seconds / bits for bits, seconds in [*self._recent][-2:]), default=None)
 
     def record(self, *, bits: float, seconds: float, is_smallest: bool) -> None:
         """Records an all-reduce that sent `bits` for each parameter of the model."""
