@@ -202,7 +202,7 @@ class FinalAverage:
         self.result: FinalOutcome | None = None
         self.wanted: WantedReference | None = None  # the host tries to get it, and calls `set_reference`
         self._own_model = model
-        num_cut_off = sum(map(self._may_be_cut_off, self._vanished))
+        num_cut_off = len(self._vanished_indices()) if membership.was_out_of_contact else 0
         membership.update(status="alive", is_done=True, is_overdue=False, mean=model, num_cut_off=num_cut_off)
 
     @property
@@ -385,7 +385,9 @@ class FinalAverage:
 
         latest_round = max(0, self._membership.progress.latest_round)
         holders: list[int] = []
-        others = [each.peer_index for each in self._vanished if self._may_be_cut_off(each)]
+        # A member that has only heard of the deaths cannot tell a crash from a partition, so it relies on the others.
+        may_have_split = self._membership.was_out_of_contact or any(each.num_cut_off for each in self._members.values())
+        others = self._vanished_indices() if may_have_split else []
         for member in self._known_members():
             if member.status != "dead" and member.mean == self._membership.own.mean:
                 if member.from_round <= latest_round:  # the other side may not know of one that has come after that
@@ -396,9 +398,10 @@ class FinalAverage:
             return False
         return not others or (len(holders), -min(holders, default=0)) > (len(others), -min(others))
 
-    def _may_be_cut_off(self, vanished: Member) -> bool:
-        is_counted = any(member.peer_index == vanished.peer_index for member in self._members.values())
-        return not is_counted and not self._membership.has_crashed(vanished.peer_id)
+    def _vanished_indices(self) -> list[int]:
+        """Returns the indices of the members that vanished shortly before the final average, and have not returned."""
+        known = {member.peer_index for member in self._members.values()}
+        return [member.peer_index for member in self._vanished if member.peer_index not in known]
 
     def _known_members(self) -> list[Member]:
         """Returns those that had finished before this peer began, and then those that were present since."""

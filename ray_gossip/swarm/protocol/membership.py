@@ -119,7 +119,7 @@ class Membership:
         self._silent_s: dict[str, float] = {}  # members that owe an answer
         self._unreachable = set[str]()  # those of them to which a packet has failed at once
         self._exited = set[str]()  # members whose machines have refused a connection, so that their process has ended
-        self._out_of_contact_at = -math.inf  # when this peer last woke, or lost a member without seeing its exit
+        self._out_of_contact_at = -math.inf  # when this peer last woke, or lost a silent member that had not exited
         self._tick_at = self._pinged_dead_at = clock() + _TICK_S
 
     # ---- the view -------------------------------------------------------------------------------------------------
@@ -175,9 +175,10 @@ class Membership:
         """Returns whether a member is known to be gone. Any other dead one may only be beyond a partition."""
         return peer_id in self._exited
 
-    def has_crashed(self, peer_id: str) -> bool:
-        """Returns whether a member has exited, and cannot have finished while this peer was asleep or cut off."""
-        return peer_id in self._exited and self.clock() > self._out_of_contact_at + _RECENT_S + 2 * DEAD_S
+    @property
+    def was_out_of_contact(self) -> bool:
+        """Whether this peer may have been asleep or cut off recently, so that vanished members may have gone on."""
+        return self.clock() <= self._out_of_contact_at + _RECENT_S + 2 * DEAD_S
 
     def owes_answer(self, peer_id: str) -> bool:
         return peer_id in self._silent_s
@@ -408,6 +409,9 @@ class Membership:
         self._replace_in_view(self._records.get(member.peer_id), member)
         self._records[member.peer_id] = self._by_peer_index[member.peer_index] = member
         self._ids_by_bucket[_bucket_of(member.peer_id)][member.peer_id] = None
+        has_tried_in_vain = self.silent_s(member.peer_id) >= DEAD_S / 2 and not self.has_exited(member.peer_id)
+        if member.status == "dead" and has_tried_in_vain:
+            self._out_of_contact_at = self.clock()
         self._silent_s.pop(member.peer_id, None)
         self._unreachable.discard(member.peer_id)
         self._gone_at.pop(member.peer_id, None)
@@ -415,8 +419,6 @@ class Membership:
             self._news[member.peer_id] = source
         if member.status == "dead":
             self.disconnects.append(member.peer_id)
-            if member.peer_id not in self._exited:
-                self._out_of_contact_at = self.clock()
         if member.status != "alive":
             self._gone_at[member.peer_id] = self.clock()
             if len(self._gone_at) > _MAX_GONE:

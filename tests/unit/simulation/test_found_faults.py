@@ -261,3 +261,14 @@ def test_joiner_with_a_long_download_reports_averaged_after_a_crash_of_the_major
     settings = {"alpha": 0.5, "optimizer": "Adam", "speeds": 3, "links": "slow", "slow_mbit_per_s": 0.25}
     scenario = Scenario(peers=5, events=events, steps_s=(0.442, 0.681, 1.126, 0.375, 0.385), **settings)
     assert violations(scenario, seed=5261) == []
+
+
+def test_peer_that_only_hears_of_crashes_lets_the_survivors_report_averaged():
+    events = (
+        Event("join", "minority", "any", 10.91, 25.0, victims=(2, 1, 11, 8, 9, 7)),
+        Event("replacement", "majority", "download", 22.9, 8.0, victims=(9, 1, 2, 8, 3, 11, 5, 10, 6)),
+    )
+    settings = {"groups": "listed", "alpha": 0.5, "message": "2bit", "pace": "exact rounds", "work": "equal steps"}
+    settings |= {"optimizer": "Adam", "speeds": 3, "links": "slow", "latency": "far", "slow_mbit_per_s": 4.0}
+    steps_s = (0.728, 0.714, 1.407, 1.31, 1.397, 0.787, 1.476, 0.847, 1.56, 0.592, 0.915, 0.52)
+    assert violations(Scenario(peers=12, events=events, steps_s=steps_s, **settings), seed=5423) == []
