@@ -242,8 +242,9 @@ def _check_work(run: Run) -> Iterator[str]:
     if len({*map(_bits_of, survivors)}) != 1:
         return
     final = survivors[0]
-    if final.generation and (largest := float(final.model.cells()[:, :-1].abs().max())) > 5 * SLOT_S:
-        yield f"result: a part of the discarded weights has come back, with a size of {largest:.0f}"
+    has_discarded_weights = final.generation or _disturbances(run, ["load"])
+    if has_discarded_weights and (largest := float(final.model.cells()[:, :-1].abs().max())) > 5 * SLOT_S:
+        yield f"result: the model holds a part of weights that had to be discarded, with a size of {largest:.0f}"
 
     # The seconds that each peer has trained in each slot, and their weight in the final model.
     trained_s = torch.zeros(MAX_PEERS, NUM_SLOTS)

@@ -157,7 +157,7 @@ class Run:
                 own.peer_index, own.joined_s, own.saved = peer.peer_index, self.swarm.now_s, None
                 own.network = peer.on_speaker(lambda client: client.network)
                 if own.loads_after_join:
-                    model.load_state_dict(TracedModel().state_dict())
+                    self._load_weights(own)
                 for samples in self._batches(peer):
                     self._prepare_step(own, peer)
                     self._take_step(own, peer, [tracing, optimizer], samples)
@@ -169,6 +169,14 @@ class Run:
             own.generation = peer.generation
         finally:
             own.ended_s = self.swarm.now_s
+
+    def _load_weights(self, own: Peer) -> None:
+        """A swarm that has averaged must discard them, so they are then large enough for any share to show."""
+        loaded = TracedModel()
+        has_begun = any(step.has_averaged and step.at_s < own.started_s for each in self.peers for step in each.steps)
+        if has_begun and len(own.machines) == 1:  # a resume is a new beginning
+            loaded.tracer.data.fill_(_DIVERGENCE)
+        own.model.load_state_dict(loaded.state_dict())
 
     def _batches(self, peer: ray_gossip.LoopPeer) -> Iterable[list[int]]:
         if self.scenario.work == "shared":
