@@ -32,7 +32,9 @@ from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
 from ray_gossip.swarm.network.channel import KEY_BYTES, Channel
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, Header, RoundPlan
+from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, Header
+from ray_gossip.swarm.protocol.round_decision import RoundDecision
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 from ray_gossip.system.linux import keep_freed_memory
 
 NUM_STATISTICS = 9600
@@ -63,19 +65,19 @@ def run_member(own: str, channels: dict[str, Channel], size: int, barrier: Any, 
         poller.add(member, channel)
 
     layout, members = BlockLayout(size + NUM_STATISTICS, size), tuple(sorted([own, *channels]))
-    plan = RoundPlan("lasting", 4, 1, 0, layout.num_stripes, 4.0)
+    plan = RoundPlan(layout.whole_format(4))
     group = Group(bytes(GROUP_ID_BYTES), members, dict.fromkeys(members, plan))
-    message = torch.full([layout.message_bytes(plan)], 60, dtype=torch.uint8)  # as a float, that is about 0.01
+    message = torch.full([layout.message_bytes(plan.format)], 60, dtype=torch.uint8)  # as a float, that is about 0.01
     slicer = MessageSlicer(GossipConfig(), layout, own, message.clone())
 
     found = []
     for number in range(WARM_UP_ROUNDS + NUM_ROUNDS):
         process_s, thread_s = time.process_time(), time.thread_time()
-        slices = slicer.split(message, group, plan, round=number)
+        slices = slicer.split(message, RoundDecision(group, plan), round=number)
         allreduce = AllReduce(poller, slices, Header(group.id, 1.0), poller.connections)
         allreduce.run(AdaptiveTimeout(TIMEOUT_S))
         assert allreduce.is_complete, allreduce.failures
-        slicer.finish(plan, num_axes=1)
+        slicer.finish(plan.format, num_axes=1)
         found.append((time.process_time() - process_s, time.thread_time() - thread_s, allreduce.bytes_sent))
         barrier.wait(TIMEOUT_S)
     results.put(found[WARM_UP_ROUNDS:])

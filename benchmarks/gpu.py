@@ -331,11 +331,11 @@ def gradient_rounds(size: Size, device: torch.device, failures: list[str]) -> di
         own.move_to(DeviceLink(device, memory.whole, trial=memory.trial))
     states[0].checked_parameters[0].grad = torch.randn(size.vector_size).to(device)
 
-    plan, quantize_s, apply_s = layout.whole_plan(8), list[float](), list[float]()
+    format, quantize_s, apply_s = layout.whole_format(8), list[float](), list[float]()
     for _ in range(WARM_UP):
-        _timed(own.encode, device, quantize_s)(plan, memory.message)
-        _timed(own.decode, device, apply_s)(plan, memory.message)
-    of_cpu.decode(plan, memory.message)
+        _timed(own.encode, device, quantize_s)(format, memory.message)
+        _timed(own.decode, device, apply_s)(format, memory.message)
+    of_cpu.decode(format, memory.message)
     first, second = (each.checked_parameters[0].grad for each in states)
     if first is None or second is None or not first.cpu().equal(second):
         failures.append(f"the mean gradients on {device} and on the CPU differ")

@@ -24,23 +24,22 @@ from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAve
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.members import FinalWorth, Member
 from ray_gossip.swarm.protocol.messages import (
-    NO_REFERENCE,
     Header,
     Packet,
-    RoundPlan,
     header_from_wire,
     header_to_wire,
     packet_from_wire,
     packet_to_wire,
 )
 from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 
 STEP_S = 1.0  # the interval of the rounds is `gossip.steps` times as long
 ALLREDUCE_S = 0.05
 ALLREDUCE_TIMEOUT_S = 5.0
 OVERHEAD_BYTES = 73  # of each packet: TCP, IP and the channel's header and tag
-_PLAN = RoundPlan("weights", bits=32, reference_id=NO_REFERENCE, first_stripe=0, num_stripes=1, bit_budget=32)
+_PLAN = RoundPlan(MessageFormat("weights", bits=32, num_rows=1, num_stripes=1))
 _MIN_WAIT_S = 3.0  # for a groupmate
 _STALL_POLL_S = 0.25
 _SEED_TTL_S = 120.0

@@ -162,7 +162,7 @@ def count_round_of_gpt2(rank):
     found, size = count_round(peer), peer.codec.layout.num_parameters
     peer.encode()
     memory = {"peak": torch.cuda.max_memory_allocated() / size, "held": torch.cuda.memory_allocated() / size}
-    return found | memory | {"bits": peer.codec.planner.plan.bits_per_parameter}
+    return found | memory | {"bits": peer.codec.planner.plan.format.bits_per_parameter}
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from ray_gossip import config
 from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 from tests.swarm.swarms import blocking, notices, values_of, wait_until, without
 from tests.swarm.test_quantized_rounds import references
 

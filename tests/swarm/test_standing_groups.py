@@ -34,7 +34,8 @@ class UnreliablePeer(GossipPeer):
 
         def choose(*arguments):
             del planner.choose
-            planner.plan = planner.choose(*arguments)._replace(**fields)
+            plan = planner.choose(*arguments)
+            planner.plan = plan._replace(format=plan.format._replace(**fields))
             return planner.plan
 
         planner.choose = choose
@@ -90,7 +91,7 @@ def run_checked_round(peers, references):
 def test_invariants_hold_whenever_a_member_fails_or_changes_its_plan(size, num_messages, faults):
     rng, references = random.Random(0), defaultdict(set)
     cases = [*itertools.product(faults, range(1, num_messages + 1))]
-    cases += [("plan", {"bits": 8}), ("plan", {"first_stripe": 3, "num_stripes": 2})]
+    cases += [("plan", {"bits": 8}), ("plan", {"first_stripe": 3, "num_stripes": 2, "share": 0.5})]
     rng.shuffle(cases)
     config = blocking(NUM_PEERS, "gossip.compression=4bit", "gossip.matchmaking_s=30")
     with start_swarm(config, size, build=UnreliablePeer) as peers:

@@ -108,5 +108,5 @@ def test_summary_without_sketch_is_finite_exactly_if_the_state_is(name, value):
     peer = LonePeer(model, torch.optim.SGD(model.parameters()))
     getattr(model, name).data[1:] = value
     peer.encode()
-    summary = peer.codec.layout.message(peer.memory.message, peer.codec.planner.plan).summary
+    summary = peer.codec.layout.message(peer.memory.message, peer.codec.planner.plan.format).summary
     assert summary[0].isfinite() == (value == 3e38)

@@ -4,10 +4,21 @@ import random
 
 from ray_gossip.config import parse
 from ray_gossip.swarm.protocol.members import Member
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, RoundPlan
 from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundPlan
 
-WEIGHTS_PLAN = RoundPlan("weights", 32, NO_REFERENCE, first_stripe=0, num_stripes=1, bit_budget=32.0)
+WEIGHTS_PLAN = RoundPlan(MessageFormat("weights", 32, num_rows=1, num_stripes=1))
+LASTING_PLAN = RoundPlan(MessageFormat("lasting", 4, num_rows=1, num_stripes=1), reference_id=1)
+
+
+def change_plan(plan, **fields):
+    """Replaces fields of a plan, or of the records in it."""
+    for name in ("format", "pace", "recovery", "gradients"):
+        record = getattr(plan, name)
+        plan = plan._replace(
+            **{name: record._replace(**{key: fields.pop(key) for key in record._fields if key in fields})}
+        )
+    return plan._replace(**fields)
 
 
 def member(peer_id, peer_index=0, **fields):

@@ -230,9 +230,7 @@ def _simulate_rounds(
     shapes = conditions.tensor_shapes or _assume_shapes(num_parameters)
     layout = BlockLayout(size, num_parameters, gossip.fragments, tensor_shapes=shapes)
     without_exact = gossip.model_copy(update={"exact_every": 0})
-    planner = RoundPlanner(
-        without_exact, num_stripes=layout.num_stripes, num_parameters=num_parameters, tiles=layout.tiles
-    )
+    planner = RoundPlanner(without_exact, layout)
     planner.num_axes = count_references(gossip, conditions.num_peers)
     axes = [COMMON] if planner.needs_common_reference else range(planner.num_axes)
     planner.references = {axis: Reference(0) for axis in axes}
@@ -245,16 +243,15 @@ def _simulate_rounds(
             within_s=within_s, pace=pace, has_second_moments=conditions.has_adam, allows_low_rank=allows_low_rank
         )
         plan = planner.choose(number, known)
-        bits, share = compression or (plan.bits, plan.share)
+        format, rank = plan.format, plan.format.rank or 0
+        bits, share = compression or (format.bits, format.share)
         message_bytes = share * num_parameters * block_bytes(bits) / BLOCK + 4 * (size - num_parameters)
-        message_bytes += 2 * len(range(*plan.second_moments))
+        message_bytes += 2 * len(range(*format.second_moments))
         sent_bytes = mixing.part_sent * gossip.fragments * message_bytes
         cpu = conditions.costs.allreduce_time(sent_bytes, num_values=share * size, num_groupmates=mixing.num_groupmates)
-        rounds.append(
-            _Round(bits, share, sent_bytes, _transfer_s(sent_bytes, cpu, loads, conditions), cpu, plan.rank or 0)
-        )
-        if plan.rank and not gossip.fixed_rank:
-            work_s = _work_s(share, conditions, rank=plan.rank)
+        rounds.append(_Round(bits, share, sent_bytes, _transfer_s(sent_bytes, cpu, loads, conditions), cpu, rank))
+        if rank and not gossip.fixed_rank:
+            work_s = _work_s(share, conditions, rank=rank)
             allows_low_rank = does_low_rank_pay(step_s=max(conditions.step_s, rounds[-1].seconds), work_s=work_s)
         planner.end_round(RoundResult(round=number, outcome="averaged", plan=plan, allreduce_s=rounds[-1].seconds))
     settled = sorted(rounds[-_SETTLED_TURNS * num_groups :])

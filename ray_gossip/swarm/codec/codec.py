@@ -42,7 +42,7 @@ from ray_gossip.swarm.codec.quantization import (
     values_at_a_time,
 )
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _OUTER_NAMES = ("anchor", "velocity")
 _MASK = 2.0**16  # a mask, such as -1e9 on a logit, is below -_MASK times the smallest value of its block
@@ -71,14 +71,13 @@ class Codec:
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
         self._gossip = gossip
         self.layout = layout
-        self.planner = RoundPlanner(
-            gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters, tiles=layout.tiles
-        )
+        self.planner = RoundPlanner(gossip, layout)
         self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
         self.has_masks = False
         # Of the round in flight:
         self._sent: Tensor | None = None
         self._bases: Bases = []
+        self._is_outdated = False
         self._to_anchor: Tensor | None = None  # the anchor minus the parameters
         self.set_shard(Shard([range(layout.num_parameters)]))
 
@@ -181,17 +180,17 @@ class Codec:
 
         It is complete when the device has finished the work that is queued now.
         """
-        plan, link = self.planner.plan, self._link
-        message = self.layout.message(out, plan)
+        format, link = self.planner.plan.format, self._link
+        message = self.layout.message(out, format)
         with state.flat_views() as views:
             vector = self._join(views)
-            encode_blocks = self._encode_low_rank if plan.is_low_rank else self._encode_fragment
+            encode_blocks = self._encode_low_rank if format.is_low_rank else self._encode_fragment
             extremes, samples = encode_blocks(views, message)
             if self._others:
                 others = vector.read(views, self._others)
                 extremes += others.aminmax()
                 link.to_host(others, [message.others])
-            if span := range(*plan.second_moments):
+            if span := range(*format.second_moments):
                 targets = self._own_second_moments(message, span)
                 moments = torch.empty(sum(map(len, targets)), dtype=torch.bfloat16, device=self._device)
                 state.read_second_moments(span, moments)
@@ -201,25 +200,25 @@ class Codec:
 
     def _encode_fragment(self, views: Sequence[Tensor], message: Message) -> tuple[list[Tensor], list[Tensor]]:
         """Returns numbers that are finite only if all parameters are, and the blocks for the sketch."""
-        layout, plan, reference = self.layout, self.planner.plan, self.planner.reference
+        layout, format, reference = self.layout, self.planner.plan.format, self.planner.reference
         extremes, samples = list[Tensor](), []
         self._to_anchor = torch.empty_like(self._outer[0]) if self._outer else None
         references = None if reference is None else reference.values
         for chunk in self._chunks:
             blocks = self._read_chunk(views, chunk)
             extremes += blocks.aminmax()
-            if plan.is_sampled:
+            if format.is_sampled:
                 samples.append(chunk.select_sample(blocks))
             if self._to_anchor is not None:
                 torch.sub(self._outer[0][chunk.rows], blocks, out=self._to_anchor[chunk.rows])
 
-            values = layout.select_fragment(blocks, plan)
+            values = layout.select_fragment(blocks, format)
             if references is not None:
-                values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
-                if self.has_masks and plan.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
+                values.sub_(origin := layout.select_fragment(references[chunk.rows], format))
+                if self.has_masks and format.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
                     _hold_back_masks(values, origin)
             encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
-            quantize(values, plan.bits, out=encoded)
+            quantize(values, format.bits, out=encoded)
             self._link.to_host(encoded, [message.blocks[rows] for rows in chunk.message_rows])
         return extremes, samples
 
@@ -229,7 +228,7 @@ class Codec:
         assert reference is not None
         origins = self._split_reference(reference)
         self._bases, extremes = self._low_rank.encode(views, origins, reference.basis, out=message.blocks)
-        sampled_chunks = self._chunks if self.planner.plan.is_sampled else []
+        sampled_chunks = self._chunks if self.planner.plan.format.is_sampled else []
         return extremes, [chunk.select_sample(self._read_chunk(views, chunk)) for chunk in sampled_chunks]
 
     def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
@@ -240,16 +239,17 @@ class Codec:
         """
         reference = self.planner.end_round(result)
         if result.plan is not None and answer is not None:
-            agreed = result.plan._replace(is_behind=True) if result.is_behind else result.plan
-            self._apply_mean(state, answer, agreed, reference, result.alpha(self._gossip))
+            self._is_outdated = result.is_behind
+            self._apply_mean(state, answer, result.plan.format, reference, result.alpha(self._gossip))
         self._sent = self._to_anchor = None
         self._bases = []
 
     def apply_missed_round(self, missed: MissedRound, answers: Tensor) -> None:
         """Moves a reference by the mean of a round that the trainer has missed. `answers` is uint8 on the host."""
-        reference, agreed = self.planner.end_missed_round(missed), missed.result.plan
-        if reference is None or agreed is None:
+        reference = self.planner.end_missed_round(missed)
+        if reference is None or missed.result.plan is None:
             return
+        agreed = missed.result.plan.format
         if reference.values is None:
             reference.values = self._new_blocks()
             reference.basis = reference.basis.to(self._device)
@@ -272,10 +272,10 @@ class Codec:
                 vector.add(views, chunk.values, mean - vector.read(views, chunk.values, size=len(mean)))
 
     def _apply_mean(
-        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, alpha: float
+        self, state: TrainingState, answer: Tensor, agreed: MessageFormat, reference: Reference | None, alpha: float
     ) -> None:
         assert self._sent is not None
-        layout, own, link = self.layout, self.planner.plan, self._link
+        layout, own, link = self.layout, self.planner.plan.format, self._link
         received, sent = layout.message(answer, agreed), layout.message(self._sent, own)
         if reference is not None and reference.values is None:
             reference.values = self._new_blocks()
@@ -297,12 +297,12 @@ class Codec:
         views: Sequence[Tensor],
         received: Message,
         sent: Message,
-        agreed: RoundPlan,
+        agreed: MessageFormat,
         reference: Reference | None,
         alpha: float,
     ) -> None:
-        layout, own_bits = self.layout, self.planner.plan.bits
-        takes_mean = agreed.kind == "exact" or agreed.is_behind
+        layout, own_bits = self.layout, self.planner.plan.format.bits
+        takes_mean = agreed.kind == "exact" or self._is_outdated
         for chunk in self._chunks:
             mean = self._read_mean(chunk, received, agreed)
             if reference is not None and reference.values is not None:
@@ -320,7 +320,7 @@ class Codec:
             self._join(views).add(views, chunk.values, delta if alpha == 1 else delta.mul_(alpha))
 
     def _apply_low_rank(
-        self, received: Message, agreed: RoundPlan, reference: Reference, sent: SentMessage | None = None
+        self, received: Message, agreed: MessageFormat, reference: Reference, sent: SentMessage | None = None
     ) -> None:
         origins = self._split_reference(reference)
         reference.basis = self._low_rank.apply(
@@ -343,10 +343,10 @@ class Codec:
             self._vector = JoinedVectors(views, begins, self._device, max_padding=self.layout.row_size)
         return self._vector
 
-    def _read_mean(self, chunk: _Chunk, received: Message, agreed: RoundPlan) -> Tensor:
+    def _read_mean(self, chunk: _Chunk, received: Message, agreed: MessageFormat) -> Tensor:
         return dequantize(self._link.to_device([received.blocks[rows] for rows in chunk.message_rows]), agreed.bits)
 
-    def _move_reference(self, blocks: Tensor, mean: Tensor, agreed: RoundPlan) -> None:
+    def _move_reference(self, blocks: Tensor, mean: Tensor, agreed: MessageFormat) -> None:
         if agreed.num_stripes == self.layout.num_stripes:
             blocks.add_(mean)
             return
@@ -372,7 +372,7 @@ class Codec:
     def _write_summary(self, message: Message, samples: Sequence[Tensor], *, zero_if_finite: Tensor) -> None:
         """Writes the norm and the sketch. Call it last: its sum over the ranks also waits for their copies."""
         summary = zero_if_finite[None]
-        if is_sampled := self.planner.plan.is_sampled:
+        if is_sampled := self.planner.plan.format.is_sampled:
             sample = torch.cat([*samples]) if samples else self._zero.new_zeros(0, BLOCK)
             if sample.shape[0] < (num_sampled := self._sketch.num_sampled):  # other ranks have the rest
                 sample = sample.new_zeros(num_sampled, BLOCK).index_copy_(0, self._sample_positions, sample)

@@ -15,7 +15,7 @@ from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
 from ray_gossip.swarm.codec.quantization import BlockLayout, compute_reference_id, has_finite_values, values_at_a_time
 from ray_gossip.swarm.codec.slices import Slices
 from ray_gossip.swarm.protocol.final_average import DIFFERENCE_BITS, Step
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _MAX_ZEROED_SHARE = 1e-4  # of the parameters; so many may be zero by chance, in bfloat16
 
@@ -38,7 +38,7 @@ class FinalValues:
         self._robust = robust
         self._spare = spare
         self._reference = mean[: layout.num_parameters]
-        self._plan = layout.whole_plan(DIFFERENCE_BITS)
+        self._format = layout.whole_format(DIFFERENCE_BITS)
         self._has_mean = False
         self.basis = BasisSource()  # of the reference
 
@@ -60,8 +60,8 @@ class FinalValues:
         num_zeroed = sum(int(reference[values == 0].count_nonzero()) for values, reference in pairs)
         return num_zeroed > _MAX_ZEROED_SHARE * len(self._reference)
 
-    def move_reference(self, plan: RoundPlan, answer: Tensor) -> None:
-        self.basis = add_answer(self._layout, self._reference, self.basis, plan, answer)
+    def move_reference(self, format: MessageFormat, answer: Tensor) -> None:
+        self.basis = add_answer(self._layout, self._reference, self.basis, format, answer)
 
     def begin_step(self, step: Step, own: str) -> Slices:
         """Returns what the peer `own` sends in a step."""
@@ -81,8 +81,8 @@ class FinalValues:
     def complete_step(self, step: Step) -> None:
         """Keeps the mean of a step whose all-reduce has completed."""
         if step.sends == "differences":
-            self.move_reference(self._plan, self._out)
-            self._mean[len(self._reference) :] = self._layout.split_message(self._out, self._plan).others
+            self.move_reference(self._format, self._out)
+            self._mean[len(self._reference) :] = self._layout.split_message(self._out, self._format).others
         elif step.sends == "weights" and self._has_mean:
             self._mean.copy_(self._out)
         elif step.sends == "nothing" and not self._has_mean:
@@ -90,9 +90,9 @@ class FinalValues:
         self._has_mean = True
 
     def _encode_differences(self, members: tuple[str, ...], own: str) -> Slices:
-        layout, plan = self._layout, self._plan
-        self._out = torch.empty(layout.message_bytes(plan), dtype=torch.uint8)
-        sent = layout.split_message(torch.empty_like(self._out), plan)
-        write_blocks(layout, self._snapshot, plan.bits, out=sent.blocks, origin=self._reference)
+        layout, format = self._layout, self._format
+        self._out = torch.empty(layout.message_bytes(format), dtype=torch.uint8)
+        sent = layout.split_message(torch.empty_like(self._out), format)
+        write_blocks(layout, self._snapshot, format.bits, out=sent.blocks, origin=self._reference)
         sent.others.copy_(self._snapshot[layout.num_parameters :])
-        return Slices.of_message(sent, members, own, out=layout.split_message(self._out, plan), bits=plan.bits)
+        return Slices.of_message(sent, members, own, out=layout.split_message(self._out, format), bits=format.bits)

@@ -19,7 +19,7 @@ from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import PIECE
 from ray_gossip.swarm.codec.planning import Reference
 from ray_gossip.swarm.codec.quantization import BlockLayout
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _Table = tuple[bytes, int]  # rows of `PIECE`, and their number
 
@@ -46,12 +46,14 @@ class FusedCodec(Codec):
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
         reference, kernels = self.planner.reference, self._usable_kernels(state)
-        values = None if reference is None or self.has_masks or self.planner.plan.is_low_rank else reference.values
+        values = (
+            None if reference is None or self.has_masks or self.planner.plan.format.is_low_rank else reference.values
+        )
         if kernels is None or values is None or not self._encode_fused(kernels, state, out, values):
             super().encode(state, out)
 
     def _apply_mean(
-        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, alpha: float
+        self, state: TrainingState, answer: Tensor, agreed: MessageFormat, reference: Reference | None, alpha: float
     ) -> None:
         is_covered = agreed.kind != "exact" and not agreed.is_relative and not agreed.is_low_rank
         kernels = self._usable_kernels(state) if is_covered else None
@@ -66,17 +68,17 @@ class FusedCodec(Codec):
 
     def _encode_fused(self, kernels: Kernels, state: TrainingState, out: Tensor, reference: Tensor) -> bool:
         """Returns False, and writes nothing, if the kernels cannot read the state."""
-        plan = self.planner.plan
-        message = self.layout.message(out, plan)
-        fragment, summary = self.layout.pack_fragment(message, plan), message.summary.data_ptr()
-        sample = self._sketch.pack(self._sketch.stride if plan.is_sampled else 0)
+        format = self.planner.plan.format
+        message = self.layout.message(out, format)
+        fragment, summary = self.layout.pack_fragment(message, format), message.summary.data_ptr()
+        sample = self._sketch.pack(self._sketch.stride if format.is_sampled else 0)
         with state.flat_views() as views:
             if (tables := self._locate(views)) is None:
                 return False
             kernels.encode(*tables.parameters, reference.data_ptr(), fragment, summary, sample)
             if self.layout.size > self.layout.num_parameters:
                 kernels.read_statistics(*tables.statistics, message.others.data_ptr(), summary)
-            if span := range(*plan.second_moments):
+            if span := range(*format.second_moments):
                 if (moments := state.second_moment_views(span)) is None:
                     state.read_second_moments(span, message.second_moments)
                 else:
@@ -86,11 +88,17 @@ class FusedCodec(Codec):
         return True
 
     def _apply_fused(
-        self, kernels: Kernels, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Tensor, alpha: float
+        self,
+        kernels: Kernels,
+        state: TrainingState,
+        answer: Tensor,
+        agreed: MessageFormat,
+        reference: Tensor,
+        alpha: float,
     ) -> bool:
         """Returns False, and changes nothing, if the kernels cannot write the state."""
         assert self._sent is not None
-        layout, own = self.layout, self.planner.plan
+        layout, own = self.layout, self.planner.plan.format
         sent, received = layout.message(self._sent, own), layout.message(answer, agreed)
         fragments = layout.pack_fragment(sent, own), layout.pack_fragment(received, agreed)
         with state.flat_views(write=True) as views:

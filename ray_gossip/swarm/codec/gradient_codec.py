@@ -28,7 +28,7 @@ from ray_gossip.swarm.codec.quantization import (
     quantize_gradients,
     values_at_a_time,
 )
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 
 class GradientCodec:
@@ -55,10 +55,10 @@ class GradientCodec:
         """Call it if the latest message has counted in a mean. Otherwise no later gradient makes up for its errors."""
         self._is_residual_applied = True
 
-    def encode(self, plan: RoundPlan, out: Tensor) -> None:
+    def encode(self, format: MessageFormat, out: Tensor) -> None:
         """Writes the message to `out`, uint8. It is complete when the device has finished its queued work."""
         layout, link, num_flags = self._layout, self.link, self._gradients.num_flags
-        message = layout.message(out, plan)
+        message = layout.message(out, format)
         gradients = self._gradients.read(message.others[:num_flags])
         if statistics := self._gradients.statistics:
             pairs = zip(statistics, self._gradients.statistic_flags(message.others).tolist(), strict=True)
@@ -70,13 +70,13 @@ class GradientCodec:
         if self._residual is not None and not self._is_residual_applied:
             self._residual.zero_()
         self._is_residual_applied = False
-        if self._residual is None and plan.bits < 32:
+        if self._residual is None and format.bits < 32:
             shape = (layout.num_rows, layout.num_stripes, BLOCK)
             self._residual = torch.zeros(shape, dtype=torch.float32, device=link.device)
 
         if (kernels := self._usable_kernels(gradients)) is not None:
             residual = None if self._residual is None else self._residual.data_ptr()
-            kernels.encode_gradients(*self._locate(gradients), residual, layout.pack_fragment(message, plan))
+            kernels.encode_gradients(*self._locate(gradients), residual, layout.pack_fragment(message, format))
             return
 
         read = iter(self._flatten(gradients).read())
@@ -85,14 +85,14 @@ class GradientCodec:
             size = (rows.stop - rows.start) * layout.row_size
             values = self._vector.read(vectors, span, size=size).view(-1, layout.num_stripes, BLOCK)
             if self._residual is not None:
-                add_residual(values, self._residual[rows], plan.bits)
+                add_residual(values, self._residual[rows], format.bits)
             encoded = values.new_empty(message.blocks[rows].shape, dtype=torch.uint8)
-            quantize_gradients(values, plan.bits, out=encoded)
+            quantize_gradients(values, format.bits, out=encoded)
             link.to_host(encoded, [message.blocks[rows]])
             if self._residual is not None:
-                torch.sub(values, dequantize_gradients(encoded, plan.bits), out=self._residual[rows])
+                torch.sub(values, dequantize_gradients(encoded, format.bits), out=self._residual[rows])
 
-    def decode(self, agreed: RoundPlan, answer: Tensor) -> None:
+    def decode(self, agreed: MessageFormat, answer: Tensor) -> None:
         """Replaces the gradients and the running statistics by those of `answer`, uint8."""
         message, num_flags = self._layout.message(answer, agreed), self._gradients.num_flags
         kinds = self._gradients.kinds_in(message.others)

@@ -12,19 +12,21 @@ from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.low_rank import LowRankCodec
 from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, dequantize, quantize, values_at_a_time
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 
-def add_answer(layout: BlockLayout, values: Tensor, basis: BasisSource, plan: RoundPlan, answer: Tensor) -> BasisSource:
+def add_answer(
+    layout: BlockLayout, values: Tensor, basis: BasisSource, format: MessageFormat, answer: Tensor
+) -> BasisSource:
     """Moves a reference by an answer, uint8, to the same bits as `Codec` does. Returns its next basis."""
-    blocks = layout.split_message(answer, plan).blocks
-    if plan.is_low_rank:
+    blocks = layout.split_message(answer, format).blocks
+    if format.is_low_rank:
         tensors = values.split_with_sizes(layout.tensors.sizes)
-        return LowRankCodec(layout.tiles, HostLink()).apply(blocks, tensors, basis, is_probe=plan.is_probe)
+        return LowRankCodec(layout.tiles, HostLink()).apply(blocks, tensors, basis, is_probe=format.is_probe)
 
     for rows, runs in _chunks(layout):
-        mean, change = dequantize(blocks[rows], plan.bits), _new_rows(layout, rows)
-        for stripes, positions in layout.stripe_ranges(plan):
+        mean, change = dequantize(blocks[rows], format.bits), _new_rows(layout, rows)
+        for stripes, positions in layout.stripe_ranges(format):
             change[:, stripes] = mean[:, positions]
         for in_values, in_rows in runs:
             values[in_values] += change.view(-1)[in_rows]

@@ -5,7 +5,6 @@ It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -18,25 +17,25 @@ from ray_gossip.mixing.bit_budget import (
     ENOUGH_BITS,
     LOW_RANK_BITS,
     MAX_LOW_RANK_BUDGET,
+    MOMENT_PARTS,
     BitBudget,
     choose_bits,
     min_bits,
 )
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.mixing.worth import Worth, find_best, worth_of_mean
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
-from ray_gossip.swarm.protocol.catching_up import CHEAP_BUDGET
-from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
+from ray_gossip.swarm.protocol.round_decision import CHEAP_BUDGET
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, MessageFormat, PacePlan, RoundKind, RoundPlan
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from ray_gossip.swarm.codec.quantization import BlockLayout
     from ray_gossip.swarm.codec.tiles import TileLayout
 
 COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
-MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _SLOW_LINK_FACTOR = 4  # equal links differ by less, even on busy cores
@@ -88,14 +87,14 @@ def plan_round(
     round: int,
     conditions: RoundConditions,
     history: GroupHistory,
-    num_parameters: int,
-    num_stripes: int,
-    tiles: TileLayout | None,
+    layout: BlockLayout,
 ) -> RoundPlan:
     """Returns what a peer sends in a round. It has no side effects."""
     interval_s, is_sampled = conditions.interval_s, conditions.is_sampled
+    num_parameters, num_stripes, tiles = layout.num_parameters, layout.num_stripes, layout.tiles
     if gossip.is_exact_round(round):
-        return RoundPlan("exact", 32, NO_REFERENCE, 0, num_stripes, 32.0, interval_s, is_sampled=is_sampled)
+        format = layout.whole_format(32, "exact")._replace(is_sampled=is_sampled)
+        return RoundPlan(format, pace=PacePlan(interval_s=interval_s))
     reference, own_turn = history.reference, round // max(1, history.num_axes)
     kind: RoundKind = "lasting" if history.num_axes else "weights" if reference is None else "common"
 
@@ -105,7 +104,7 @@ def plan_round(
     allows_low_rank = kind == "lasting" and conditions.allows_low_rank and _suits_low_rank(gossip, tiles)
 
     is_low_rank, side = False, 0
-    if tiles and allows_low_rank and history.uses_low_rank and reference is not None and not reference.num_missing:
+    if allows_low_rank and history.uses_low_rank and reference is not None and not reference.num_missing:
         is_low_rank, side = True, reference.basis.side
         bits, first, count = LOW_RANK_BITS, 0, _choose_rank(gossip, budget, tiles)
         share = min(1.0, count * tiles.share_per_rank)
@@ -117,22 +116,21 @@ def plan_round(
     moments = 0, 0
     if conditions.has_second_moments and _sends_second_moments(gossip, share):
         moments = _choose_second_moments(own_turn, bits * share, num_parameters)
-    return RoundPlan(
+    format = MessageFormat(
         kind=kind,
         bits=bits,
-        reference_id=NO_REFERENCE if reference is None else reference.id,
-        first_stripe=first,
+        num_rows=tiles.num_rows(side) if is_low_rank else layout.num_rows,
         num_stripes=count,
-        bit_budget=wanted_bits,
-        interval_s=interval_s,
-        is_sampled=is_sampled,
+        first_stripe=first,
         share=share,
         is_low_rank=is_low_rank,
         side=side,
         is_probe=not budget,
-        allows_low_rank=allows_low_rank,
+        is_sampled=is_sampled,
         second_moments=moments,
     )
+    reference_id = NO_REFERENCE if reference is None else reference.id
+    return RoundPlan(format, reference_id, pace=PacePlan(wanted_bits, allows_low_rank, interval_s))
 
 
 def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
@@ -147,7 +145,7 @@ def _choose_budget(
     num_parameters: int,
     num_stripes: int,
 ) -> tuple[float, int, float]:
-    """Returns the bits to send for each parameter, the fewest bits of a value, and `RoundPlan.bit_budget`."""
+    """Returns the bits to send for each parameter, the fewest bits of a value, and `PacePlan.bit_budget`."""
     is_ready = history.reference is not None and not history.reference.num_missing
     fewest = min_bits(is_lasting=history.num_axes > 0, has_reference=history.num_axes > 0 or is_ready)
     fixed = gossip.bits / gossip.fragments
@@ -173,8 +171,8 @@ def _choose_budget(
     return budget, fewest if is_ready else 32, wanted
 
 
-def _suits_low_rank(gossip: GossipConfig, tiles: TileLayout | None) -> bool:
-    if tiles is None or not tiles.max_rank or not gossip.may_use_low_rank:
+def _suits_low_rank(gossip: GossipConfig, tiles: TileLayout) -> bool:
+    if not tiles.max_rank or not gossip.may_use_low_rank:
         return False
     return tiles.has_mostly_matrices or gossip.fixed_rank > 0
 
@@ -227,13 +225,10 @@ class RoundPlanner:
         round, plan, reference: of the round in flight.
     """
 
-    def __init__(
-        self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int, tiles: TileLayout | None = None
-    ) -> None:
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
         self._gossip = gossip
-        self._tiles = tiles
-        self.num_stripes = num_stripes
-        self.num_parameters = num_parameters
+        self._layout = layout
+        self.num_parameters = layout.num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
         self._uses_low_rank: dict[int, bool] = {}  # the same
@@ -241,7 +236,7 @@ class RoundPlanner:
         self._axis = COMMON
         self.num_axes = self.round = 0
         self.references: dict[int, Reference] = {}
-        self.plan = RoundPlan("weights", 32, NO_REFERENCE, 0, num_stripes, 32.0)
+        self.plan = RoundPlan(layout.whole_format(32, "weights"))
         self.reference: Reference | None = None
 
     @property
@@ -251,7 +246,7 @@ class RoundPlanner:
     @property
     def is_building_reference(self) -> bool:
         """Whether the round in flight sends weights, from which a lasting group builds a new reference."""
-        return self.plan.kind == "lasting" and (self.reference is None or self.reference.num_missing > 0)
+        return self.plan.is_lasting and (self.reference is None or self.reference.num_missing > 0)
 
     @property
     def reference_ids(self) -> tuple[int, ...]:
@@ -289,9 +284,7 @@ class RoundPlanner:
         history = GroupHistory(
             self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis), uses_low_rank
         )
-        self.plan = plan_round(
-            self._gossip, round, conditions, history, self.num_parameters, self.num_stripes, self._tiles
-        )
+        self.plan = plan_round(self._gossip, round, conditions, history, self._layout)
         self.reference = None if self.plan.reference_id == NO_REFERENCE else reference
         return self.plan
 
@@ -339,83 +332,19 @@ class RoundPlanner:
         return reference
 
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
-        self._group_budgets[axis] = agreed.bit_budget
+        self._group_budgets[axis] = agreed.pace.bit_budget
         # Messages of both layouts cannot be averaged, so only what all members know decides. A probe keeps the layout.
-        is_slow = agreed.bit_budget < MAX_LOW_RANK_BUDGET if agreed.bit_budget else agreed.is_low_rank
-        self._uses_low_rank[axis] = agreed.allows_low_rank and (is_slow or self._gossip.fixed_rank > 0)
+        is_slow = agreed.pace.bit_budget < MAX_LOW_RANK_BUDGET if agreed.pace.bit_budget else agreed.format.is_low_rank
+        self._uses_low_rank[axis] = agreed.pace.allows_low_rank and (is_slow or self._gossip.fixed_rank > 0)
         if result.outcome == "averaged" and not result.is_fetched:
-            is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
+            is_smallest = agreed.format.num_stripes == 1 and not (agreed.is_lasting and agreed.format.bits == 32)
             self._budgets[axis].record(
-                bits=agreed.bits_per_parameter, seconds=result.allreduce_s, is_smallest=is_smallest
+                bits=agreed.format.bits_per_parameter, seconds=result.allreduce_s, is_smallest=is_smallest
             )
 
     def _advance_reference(self, agreed: RoundPlan, round: int) -> Reference:
-        reference = self.reference or Reference(NO_REFERENCE, num_missing=self.num_stripes)
+        reference = self.reference or Reference(NO_REFERENCE, num_missing=self._layout.num_stripes)
         reference.record_answer(agreed, round)
-        reference.num_missing = max(0, reference.num_missing - agreed.num_stripes)
-        reference.next_stripe = (agreed.first_stripe + agreed.num_stripes) % self.num_stripes
+        reference.num_missing = max(0, reference.num_missing - agreed.format.num_stripes)
+        reference.next_stripe = (agreed.format.first_stripe + agreed.format.num_stripes) % self._layout.num_stripes
         return reference
-
-
-def weigh_by_worth(group: Group) -> Group:
-    """Returns the group with `is_behind` set in the plans of the members whose models are outdated."""
-    best = find_best([plan.worth for plan in group.plans.values()] or [Worth()])
-    outdated = {
-        member: plan._replace(is_behind=True) for member, plan in group.plans.items() if plan.is_outdated_by(best)
-    }
-    return group._replace(plans={**group.plans, **outdated}) if outdated else group
-
-
-def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, Code | None]:
-    """Returns the plan of a group's mean, and why the group cannot compute that mean, if so.
-
-    The mean has the fewest bits and the smallest fragment of any member. Its reference id is that of the reference
-    which the mean makes, if any.
-    """
-    plans = [group.plans[member] for member in sorted(group.plans)]
-    senders = [plan for plan in plans if not plan.is_listening] or plans
-    smallest = min(senders, key=lambda plan: plan.num_stripes)
-    kind = max({plan.kind for plan in plans}, key=ROUND_KINDS.index)  # it is lasting if any is
-
-    fits = len(plans) == len(group.members) and len({(plan.kind, plan.reference_id) for plan in plans}) == 1
-    fits &= kind == "lasting" or not any(plan.is_listening for plan in plans)
-    has_one_layout = len({(plan.is_low_rank, plan.side) for plan in senders}) == 1
-    for first, count in {(plan.first_stripe, plan.num_stripes) for plan in senders} if has_one_layout else ():
-        if smallest.is_low_rank:
-            fits &= first == 0
-        else:
-            fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
-
-    reference_id = NO_REFERENCE
-    if kind in ("lasting", "gradients"):
-        digest = hashlib.blake2b(b"%d " % plans[0].reference_id + group.id, digest_size=7).digest()
-        reference_id = int.from_bytes(digest, "big")
-    moments = {plan.second_moments for plan in senders}
-    counted = [plan for plan in senders if not plan.is_behind] or senders
-    agreed = RoundPlan(
-        kind=kind,
-        bits=LOW_RANK_BITS if smallest.is_low_rank else min([plan.bits for plan in plans]),
-        reference_id=reference_id,
-        first_stripe=smallest.first_stripe,
-        num_stripes=smallest.num_stripes,
-        bit_budget=min([plan.bit_budget for plan in senders]),
-        interval_s=min([plan.interval_s for plan in senders]),
-        is_behind=all(plan.is_behind for plan in senders),
-        is_listening=senders[0].is_listening,
-        trained_ms=min(sum([plan.trained_ms for plan in counted]), 2**32 - 1),
-        step=max([plan.step for plan in senders]),
-        interval_steps=max([plan.interval_steps for plan in senders]),
-        step_s=max([plan.step_s for plan in senders]),
-        share=smallest.share,
-        is_low_rank=smallest.is_low_rank,
-        side=smallest.side,
-        is_probe=any(plan.is_probe for plan in senders),
-        allows_low_rank=all(plan.allows_low_rank for plan in plans),
-        second_moments=moments.pop() if len(moments) == 1 else (0, 0),
-        worth=worth_of_mean([plan.worth for plan in counted]),
-    )
-    if group.has_only_returning_members:
-        return agreed, Code.CATCHING_UP
-    if not fits:
-        return agreed, Code.NEW_REFERENCE
-    return agreed, None if has_one_layout else Code.OTHER_LAYOUT

@@ -25,16 +25,15 @@ from torch import Tensor
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.mixing import SKETCH_SIZE
-from ray_gossip.mixing.bit_budget import LOW_RANK_BITS, MAX_STRIPES
+from ray_gossip.mixing.bit_budget import LOW_RANK_BITS, MAX_STRIPES, MOMENT_PARTS
 from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
 from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, ROOT_BITS, SAMPLE, TINY
-from ray_gossip.swarm.codec.planning import MOMENT_PARTS
 from ray_gossip.swarm.codec.tiles import TileLayout
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundKind
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
@@ -183,7 +182,7 @@ def add_residual(gradients: Tensor, residual: Tensor, bits: int) -> None:
     gradients.add_(residual.where(residual.abs() < limits, 0))
 
 
-def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: int) -> Tensor:
+def decode_change(answer: Tensor, agreed: MessageFormat, sent: Tensor, sent_bits: int) -> Tensor:
     """Returns the group's mean minus what this peer has sent. A relative answer is that difference already."""
     return answer if agreed.is_relative else answer - dequantize(sent, sent_bits)
 
@@ -265,16 +264,13 @@ class BlockLayout:
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_messages": {}}  # other ranks get the layout, but not the memory
 
-    def message_rows(self, plan: RoundPlan) -> int:
-        return self.tiles.num_rows(plan.side) if plan.is_low_rank else self.num_rows
+    def blocks_bytes(self, format: MessageFormat) -> int:
+        return format.num_rows * format.num_stripes * block_bytes(format.bits)
 
-    def blocks_bytes(self, plan: RoundPlan) -> int:
-        return self.message_rows(plan) * plan.num_stripes * block_bytes(plan.bits)
-
-    def message_bytes(self, plan: RoundPlan) -> int:
+    def message_bytes(self, format: MessageFormat) -> int:
         num_floats = 1 + SKETCH_SIZE + self.size - self.num_parameters
-        num_moments = len(range(*plan.second_moments))
-        return 4 * num_floats + self.blocks_bytes(plan) + 2 * num_moments
+        num_moments = len(range(*format.second_moments))
+        return 4 * num_floats + self.blocks_bytes(format) + 2 * num_moments
 
     def max_message_bytes(self, bits: int) -> int:
         """Returns the room for any message with these bits."""
@@ -282,61 +278,64 @@ class BlockLayout:
         num_moments = self.num_parameters // MOMENT_PARTS + 1
         return 4 * num_floats + self.num_rows * self.num_stripes * block_bytes(bits) + 2 * num_moments
 
-    def whole_plan(self, bits: int) -> RoundPlan:
-        """Returns the plan of a lasting group's message with all parameters."""
-        return RoundPlan("lasting", bits, NO_REFERENCE, 0, self.num_stripes, float(bits))
+    def whole_format(self, bits: int, kind: RoundKind = "lasting") -> MessageFormat:
+        """Returns the format of a message with all parameters."""
+        return MessageFormat(kind, bits, self.num_rows, self.num_stripes)
 
-    def can_hold(self, plan: RoundPlan) -> bool:
-        """Returns whether another peer's plan describes a message of this layout."""
-        has_fragment = plan.first_stripe < self.num_stripes >= plan.num_stripes
-        if plan.is_low_rank:
-            has_fragment = plan.bits == LOW_RANK_BITS and plan.num_stripes <= self.tiles.max_rank
-        return has_fragment and self.message_bytes(plan) <= self.max_message_bytes(plan.bits)
+    def can_hold(self, format: MessageFormat) -> bool:
+        """Returns whether another peer's format describes a message of this model."""
+        has_fragment = format.num_rows == self.num_rows and format.first_stripe < self.num_stripes >= format.num_stripes
+        has_fragment &= (format.share == 1) == (format.num_stripes == self.num_stripes)
+        has_fragment &= format.share < 1 or not format.first_stripe
+        if format.is_low_rank:
+            has_fragment = format.bits == LOW_RANK_BITS and format.num_stripes <= self.tiles.max_rank
+            has_fragment &= format.num_rows == self.tiles.num_rows(format.side) and not format.first_stripe
+        return has_fragment and self.message_bytes(format) <= self.max_message_bytes(format.bits)
 
     def can_hold_basis(self, source: BasisSource) -> bool:
         """Returns the same for another peer's basis."""
         expected = self.tiles.num_tile_rows[1 - source.side], block_bytes(LOW_RANK_BITS)
         return source.blocks is None or source.blocks.shape[::2] == expected
 
-    def message(self, memory: Tensor, plan: RoundPlan) -> Message:
+    def message(self, memory: Tensor, format: MessageFormat) -> Message:
         """Returns the message at the beginning of `memory`, uint8."""
-        key = memory.data_ptr(), plan.bits, self.message_rows(plan), plan.num_stripes, len(range(*plan.second_moments))
+        key = memory.data_ptr(), format.bits, format.num_rows, format.num_stripes, len(range(*format.second_moments))
         if (message := self._messages.get(key)) is None:
             if len(self._messages) >= _MAX_CACHED_MESSAGES:
                 self._messages.clear()
-            message = self._messages[key] = self.split_message(memory, plan)
+            message = self._messages[key] = self.split_message(memory, format)
         return message
 
     @torch.inference_mode(False)  # or rounds outside that mode could not write to the views
-    def split_message(self, memory: Tensor, plan: RoundPlan) -> Message:
+    def split_message(self, memory: Tensor, format: MessageFormat) -> Message:
         """Does the same without the cache, which would keep the memory alive."""
-        assert len(memory) >= self.message_bytes(plan)  # kernels check no bounds
+        assert len(memory) >= self.message_bytes(format)  # kernels check no bounds
         sizes = [1 + SKETCH_SIZE, self.size - self.num_parameters]
         summary, others = memory[: 4 * sum(sizes)].view(torch.float32).split_with_sizes(sizes)
-        end = 4 * sum(sizes) + self.blocks_bytes(plan)
-        blocks = memory[4 * sum(sizes) : end].view(self.message_rows(plan), plan.num_stripes, -1)
-        return Message(summary, others, blocks, memory[end : self.message_bytes(plan)].view(torch.bfloat16))
+        end = 4 * sum(sizes) + self.blocks_bytes(format)
+        blocks = memory[4 * sum(sizes) : end].view(format.num_rows, format.num_stripes, -1)
+        return Message(summary, others, blocks, memory[end : self.message_bytes(format)].view(torch.bfloat16))
 
-    def pack_fragment(self, message: Message, plan: RoundPlan) -> bytes:
+    def pack_fragment(self, message: Message, format: MessageFormat) -> bytes:
         """Describes the blocks of a message to a kernel."""
         address = message.blocks.data_ptr()
-        return FRAGMENT.pack(address, plan.bits, plan.first_stripe, plan.num_stripes, self.num_stripes)
+        return FRAGMENT.pack(address, format.bits, format.first_stripe, format.num_stripes, self.num_stripes)
 
-    def stripe_ranges(self, plan: RoundPlan) -> Iterator[tuple[slice, slice]]:
+    def stripe_ranges(self, format: MessageFormat) -> Iterator[tuple[slice, slice]]:
         """Yields the stripes of a fragment, and their positions in its message. It may wrap around the last stripe."""
-        first, count = plan.first_stripe, plan.num_stripes
+        first, count = format.first_stripe, format.num_stripes
         before_end = min(count, self.num_stripes - first)
         yield slice(first, first + before_end), slice(0, before_end)
         if before_end < count:
             yield slice(0, count - before_end), slice(before_end, count)
 
-    def select_fragment(self, blocks: Tensor, plan: RoundPlan) -> Tensor:
+    def select_fragment(self, blocks: Tensor, format: MessageFormat) -> Tensor:
         """Returns a fragment of [rows, stripes, ...], which holds all stripes or a fragment that begins with it."""
-        if blocks.shape[1] == plan.num_stripes:
+        if blocks.shape[1] == format.num_stripes:
             return blocks
         if blocks.shape[1] < self.num_stripes:
-            return blocks[:, : plan.num_stripes]
-        parts = [blocks[:, stripes] for stripes, _ in self.stripe_ranges(plan)]
+            return blocks[:, : format.num_stripes]
+        parts = [blocks[:, stripes] for stripes, _ in self.stripe_ranges(format)]
         return torch.cat(parts, dim=1) if parts[1:] else parts[0]
 
 

@@ -12,7 +12,7 @@ from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, caus
 from ray_gossip.events.records import Outcome, RoundReport
 from ray_gossip.mixing.update_samples import Comparison
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 if TYPE_CHECKING:
     from ray_gossip.swarm.codec.basis import BasisSource
@@ -50,7 +50,7 @@ class RoundResult:
     slow_links: tuple[int, ...] = ()  # see `RoundReport`
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
     is_overtaken: bool = False  # it did not run: the network process has listened, so the message is out of date
-    is_behind: bool = False  # see `RoundPlan`
+    is_behind: bool = False  # its model was outdated; see `RoundDecision`
     is_fetched: bool = False  # this peer has downloaded the answer afterwards
     is_only_sender: bool = False  # all other members have listened
     comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round
@@ -110,9 +110,9 @@ class RoundResult:
             indirect_peers=self.indirect_peers,
             slow_links=self.slow_links,
             interval_steps=interval_steps,
-            bits=self.plan.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
+            bits=self.plan.format.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
             fragment_share=self.fragment_share,
-            low_rank=self.plan.rank if self.plan and self.outcome == "averaged" else None,
+            low_rank=self.plan.format.rank if self.plan and self.outcome == "averaged" else None,
             rescale_factor=gain if self.outcome == "averaged" else None,
             moved=self.delta_norm,
             sketch_before=self.sketch_before,

@@ -13,7 +13,7 @@ from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, BlockSketch, decode_change, dequantize
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
 
@@ -38,41 +38,43 @@ class ChangeMeter:
         self._sums = np.empty(SKETCH_SIZE, np.float32)
         self._sums_address = self._sums.ctypes.data
 
-    def measure(self, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan) -> RoundChange:
+    def measure(self, sent: Tensor, format: MessageFormat, answer: Tensor, agreed: MessageFormat) -> RoundChange:
         """Returns the change from the message `sent` to the message `answer`, both uint8."""
         if agreed.is_low_rank:
-            return self._measure_coefficients(sent, plan, answer, agreed)
-        layout, sketch = self._layout, self._sketch if plan.is_sampled else self._small_sketch
+            return self._measure_coefficients(sent, format, answer, agreed)
+        layout, sketch = self._layout, self._sketch if format.is_sampled else self._small_sketch
         if (kernels := CACHE.get()) is None:
-            return self._measure_with_torch(sketch, sent, plan, answer, agreed)
-        own = layout.pack_fragment(layout.message(sent, plan), plan)
+            return self._measure_with_torch(sketch, sent, format, answer, agreed)
+        own = layout.pack_fragment(layout.message(sent, format), format)
         received = layout.pack_fragment(layout.message(answer, agreed), agreed)
         sample, out = sketch.pack(sketch.stride), self._sums_address
         norm = kernels.sketch_change(own, received, agreed.is_relative, sample, sketch.num_sampled, out)
-        return RoundChange(norm, self._sums.astype(np.float64) if plan.is_sampled else None)
+        return RoundChange(norm, self._sums.astype(np.float64) if format.is_sampled else None)
 
-    def _measure_coefficients(self, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan) -> RoundChange:
+    def _measure_coefficients(
+        self, sent: Tensor, format: MessageFormat, answer: Tensor, agreed: MessageFormat
+    ) -> RoundChange:
         """The bases are orthonormal, so the change is as long as that of the coefficients."""
-        received, own = self._layout.message(answer, agreed).blocks, self._layout.message(sent, plan).blocks
+        received, own = self._layout.message(answer, agreed).blocks, self._layout.message(sent, format).blocks
         stride = 1 + len(received) // _BLOCKS_FOR_NORM
         mean = dequantize(received[::stride], agreed.bits)
-        change = decode_change(mean, agreed, own[::stride, : agreed.num_stripes], plan.bits)
+        change = decode_change(mean, agreed, own[::stride, : agreed.num_stripes], format.bits)
         return RoundChange(float(torch.linalg.vector_norm(change)) * (len(received) / len(change)) ** 0.5)
 
     def _measure_with_torch(
-        self, sketch: BlockSketch, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan
+        self, sketch: BlockSketch, sent: Tensor, format: MessageFormat, answer: Tensor, agreed: MessageFormat
     ) -> RoundChange:
         layout, num_sampled = self._layout, sketch.num_sampled
         rows, stripes = np.divmod(np.arange(num_sampled) * sketch.stride, layout.num_stripes)
         is_sent = (stripes - agreed.first_stripe) % layout.num_stripes < agreed.num_stripes
 
-        def sample(memory: Tensor, plan: RoundPlan) -> Tensor:
-            positions = (stripes[is_sent] - plan.first_stripe) % layout.num_stripes
-            return torch.from_numpy(layout.message(memory, plan).blocks.numpy()[rows[is_sent], positions])
+        def sample(memory: Tensor, format: MessageFormat) -> Tensor:
+            positions = (stripes[is_sent] - format.first_stripe) % layout.num_stripes
+            return torch.from_numpy(layout.message(memory, format).blocks.numpy()[rows[is_sent], positions])
 
         change = np.zeros((num_sampled, BLOCK), np.float32)
         if is_sent.any():
             mean = dequantize(sample(answer, agreed), agreed.bits)
-            change[is_sent] = decode_change(mean, agreed, sample(sent, plan), plan.bits).numpy()
+            change[is_sent] = decode_change(mean, agreed, sample(sent, format), format.bits).numpy()
         norm, sums = sketch(torch.from_numpy(change))
-        return RoundChange(float(norm), sums.numpy().astype(np.float64) if plan.is_sampled else None)
+        return RoundChange(float(norm), sums.numpy().astype(np.float64) if format.is_sampled else None)

@@ -30,8 +30,8 @@ from ray_gossip.swarm.codec.quantization import (
     has_finite_values,
 )
 from ray_gossip.swarm.codec.slice_mean import MeanTask, average
-from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_decision import RoundDecision
+from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundPlan
 
 _MIN_CHUNK_BYTES, _MAX_CHUNK_BYTES = 2**18, 2**21  # each chunk has a fixed cost
 _CHUNKS_PER_SLICE = 4  # so that the means of the first are ready when the parts of the last have arrived
@@ -233,7 +233,7 @@ class _Residual:
     rows: slice
     values: NDArray[np.float32]  # [rows, stripes, BLOCK]
     num_senders: int  # that have applied its mean
-    unfinished: RoundPlan | None = None  # of an all-reduce that has begun to change it
+    unfinished: MessageFormat | None = None  # of an all-reduce that has begun to change it
 
     def move_to(self, rows: slice) -> None:
         values = np.zeros((rows.stop - rows.start, *self.values.shape[1:]), np.float32)
@@ -270,31 +270,31 @@ class MessageSlicer:
         """Returns the parts that travel with the headers, by owner. It assumes that the group will accept `plan`."""
         if plan.is_listening:
             return {}
-        cut = self._cut_message(sent, plan, plan, len(members), plan.bits, round)
+        cut = self._cut_message(sent, plan.format, plan.format, len(members), plan.format.bits, round)
         if not cut.is_small:
             return {}
-        slices = zip(_owners(members, plan), cut.slices, strict=True)
+        slices = zip(_owners(members, plan.format), cut.slices, strict=True)
         return {owner: b"".join([each.sent_bytes for each in pieces]) for owner, (pieces,) in slices}
 
-    def split(self, sent: Tensor, group: Group, agreed: RoundPlan, *, round: int) -> Slices:
+    def split(self, sent: Tensor, decision: RoundDecision, *, round: int) -> Slices:
         """Returns the slices of the message `sent`, uint8."""
-        layout, plan, owners = self._layout, group.plans[self._own], _owners(group.members, agreed)
-        if plan.is_listening:  # its answer stands in for a message
-            plan = agreed._replace(reference_id=plan.reference_id)
-        bits = {member: each.bits for member, each in group.plans.items() if not each.is_listening}
-        cut = self._cut_message(sent, plan, agreed, len(owners), max(bits.values()), round)
+        layout, group, agreed = self._layout, decision.group, decision.plan.format
+        formats = {member: plan.format for member, plan in group.plans.items() if not plan.is_listening}
+        own = formats.get(self._own, agreed)  # the answer of a listener stands in for a message
+        owners, bits = _owners(group.members, agreed), {member: each.bits for member, each in formats.items()}
+        cut = self._cut_message(sent, own, agreed, len(owners), max(bits.values()), round)
+
         slices = Slices(cut, owners, self._own, robust=self._gossip.robust, part_bits=bits)
-        if not agreed.is_behind:
-            slices.behind = [each for each in bits if group.plans[each].is_behind]
+        slices.behind = decision.outdated
         if cut.is_small:
-            shape, plans = (agreed.num_stripes, agreed.second_moments), group.plans
-            slices.early = [each for each in bits if (plans[each].num_stripes, plans[each].second_moments) == shape]
-        if plan.num_stripes > agreed.num_stripes:
-            slices.stripes = (
-                agreed.first_stripe - plan.first_stripe + np.arange(agreed.num_stripes)
-            ) % plan.num_stripes
+            shape = agreed.num_stripes, agreed.second_moments
+            slices.early = [
+                member for member, each in formats.items() if (each.num_stripes, each.second_moments) == shape
+            ]
+        if own.num_stripes > agreed.num_stripes:
+            slices.stripes = (agreed.first_stripe - own.first_stripe + np.arange(agreed.num_stripes)) % own.num_stripes
         if self._choose_statistics(agreed, round)[1] > 1:  # the round leaves most statistics as they are
-            layout.message(self.answer, agreed).others.copy_(layout.message(sent, plan).others)
+            layout.message(self.answer, agreed).others.copy_(layout.message(sent, own).others)
 
         owned = [each.rows for chunk in slices.chunks[self._own] for each in chunk if each.num_blocks]
         self._round = round
@@ -313,7 +313,7 @@ class MessageSlicer:
             slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start)
         return slices
 
-    def finish(self, agreed: RoundPlan, *, num_axes: int) -> None:
+    def finish(self, agreed: MessageFormat, *, num_axes: int) -> None:
         """Keeps the residual of a complete all-reduce."""
         if agreed.keeps_residual and num_axes != self._num_axes:
             self._num_axes = num_axes
@@ -327,10 +327,10 @@ class MessageSlicer:
 
     def name_common_reference(self, agreed: RoundPlan) -> RoundPlan:
         """Makes the swarm's mean the common reference, if the answer holds all weights and not differences."""
-        layout = self._layout
-        if agreed.kind not in ("weights", "exact") or agreed.num_stripes < layout.num_stripes:
+        layout, format = self._layout, agreed.format
+        if format.kind not in ("weights", "exact") or format.num_stripes < layout.num_stripes:
             return agreed
-        mean = layout.message(self.answer, agreed).blocks.view(-1).view(torch.float32)
+        mean = layout.message(self.answer, format).blocks.view(-1).view(torch.float32)
         parts = [mean[each] for each in layout.tensors.runs(0, layout.num_parameters)]
         return agreed._replace(reference_id=compute_reference_id(*parts))
 
@@ -349,7 +349,7 @@ class MessageSlicer:
         residual.num_senders = num_senders
         return residual
 
-    def _make_task(self, agreed: RoundPlan, rows: slice, first_row: int) -> MeanTask:
+    def _make_task(self, agreed: MessageFormat, rows: slice, first_row: int) -> MeanTask:
         return MeanTask(
             self._gossip.robust,
             bits=agreed.bits,
@@ -361,7 +361,7 @@ class MessageSlicer:
             has_gradients=agreed.kind == "gradients",
         )
 
-    def _choose_statistics(self, agreed: RoundPlan, round: int) -> tuple[int, int]:
+    def _choose_statistics(self, agreed: MessageFormat, round: int) -> tuple[int, int]:
         """Returns the part of the running statistics that a round averages, and the number of parts."""
         if agreed.is_low_rank:
             layout = self._layout
@@ -372,16 +372,16 @@ class MessageSlicer:
         return round % num_parts, num_parts
 
     def _cut_message(
-        self, sent: Tensor, plan: RoundPlan, agreed: RoundPlan, num_members: int, bits: int, round: int
+        self, sent: Tensor, own: MessageFormat, agreed: MessageFormat, num_members: int, bits: int, round: int
     ) -> _Cut:
         fragment, num_fragments = self._choose_statistics(agreed, round)
-        num_rows, num_moments = self._layout.message_rows(agreed), len(range(*agreed.second_moments))
-        shapes = plan.bits, plan.num_stripes, agreed.bits, agreed.num_stripes, num_moments, fragment, num_fragments
+        num_rows, num_moments = agreed.num_rows, len(range(*agreed.second_moments))
+        shapes = own.bits, own.num_stripes, agreed.bits, agreed.num_stripes, num_moments, fragment, num_fragments
         key = sent.data_ptr(), self.answer.data_ptr(), num_members, bits, num_rows, shapes
         if key not in self._cuts:
             if len(self._cuts) >= _MAX_CACHED_CUTS:
                 self._cuts.clear()
-            message, answer = self._layout.message(sent, plan), self._layout.message(self.answer, agreed)
+            message, answer = self._layout.message(sent, own), self._layout.message(self.answer, agreed)
             span = _split_evenly(slice(0, len(message.others)), num_fragments)[fragment]
             sections = [
                 (message.others[span], answer.others[span]),
@@ -392,6 +392,6 @@ class MessageSlicer:
         return self._cuts[key]
 
 
-def _owners(members: Sequence[str], plan: RoundPlan) -> Sequence[str]:
+def _owners(members: Sequence[str], format: MessageFormat) -> Sequence[str]:
     """Returns the members in the order of their slices. A lasting group keeps its order, so residuals stay valid."""
-    return sorted(members) if plan.keeps_residual else members
+    return sorted(members) if format.keeps_residual else members

@@ -32,7 +32,7 @@ from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.link.exchange import Exchange
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
@@ -231,12 +231,14 @@ class StateExchange(RankExchange):
 
     def apply_missed(self, rounds: Sequence[MissedRound]) -> None:
         """Brings the references up to date."""
-        if self._sharded is None or not any(each.result.plan and each.result.plan.is_low_rank for each in rounds):
+        if self._sharded is None or not any(
+            each.result.plan and each.result.plan.format.is_low_rank for each in rounds
+        ):
             self._apply_or_fall_back(self._apply_missed, rounds)
             return
 
         for missed in rounds:
-            if missed.result.outcome == "averaged" and missed.result.plan and missed.result.plan.is_low_rank:
+            if missed.result.outcome == "averaged" and missed.result.plan and missed.result.plan.format.is_low_rank:
                 self._apply_to_gathered_reference(missed, missed.result.plan)
             else:
                 self._apply_missed([missed])
@@ -246,7 +248,7 @@ class StateExchange(RankExchange):
         own = self._codec.planner.references.get(missed.axis)
         if own is not None and own.id == missed.reference_id:
             values, answer = self._gather(missed.axis), self._memory.missed_answers[missed.offset :]
-            basis = add_answer(self._codec.layout, values, own.basis.to(CPU), agreed, answer)
+            basis = add_answer(self._codec.layout, values, own.basis.to(CPU), agreed.format, answer)
             moved = replace(own, values=None, basis=basis)
             moved.record_answer(agreed, missed.result.round)
             self.set_reference(missed.axis, moved, state=values)

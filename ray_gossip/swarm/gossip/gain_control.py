@@ -58,9 +58,9 @@ class GainControl:
             self._computed_for = None
         if result.outcome == "averaged" and result.plan is not None and not result.is_only_sender:
             # Fragments of more than two bits count as a round once they cover the model.
-            plan = result.plan
-            self._num_rounds[-1] += 1.0 if plan.bits == 2 or plan.is_low_rank else plan.share
-            self._mixed_shares[-1] += plan.mixed_share
+            format = result.plan.format
+            self._num_rounds[-1] += 1.0 if format.bits == 2 or format.is_low_rank else format.share
+            self._mixed_shares[-1] += format.mixed_share
 
     def begin_local_step(self, state: TrainingState, *, num_peers: int, next_round: int) -> None:
         """Gives this rank its next gains."""

@@ -20,7 +20,8 @@ from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.swarm.protocol.members import NO_VERSION, ReferenceVersion
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ModelOrigin
+from ray_gossip.swarm.protocol.messages import ModelOrigin
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 
 _POLL_S = 0.05
 

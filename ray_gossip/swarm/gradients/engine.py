@@ -44,7 +44,8 @@ from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
 from ray_gossip.swarm.pacing.training_time import TrainingTime
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
-from ray_gossip.swarm.protocol.messages import ModelOrigin, RoundPlan, to_wire
+from ray_gossip.swarm.protocol.messages import ModelOrigin, to_wire
+from ray_gossip.swarm.protocol.round_plan import MAX_SHORT_COUNT, GradientPlan, MessageFormat, RoundPlan
 
 _POLL_S = 0.05
 _BRIEF_WAIT_S = 1.0  # a peer that is to stop waits this long for a round, so that all stop at the same step
@@ -149,9 +150,10 @@ class GradientEngine(PeerEngine):
             del model
 
         for _ in range(_MAX_REPEATS):
-            plan = self._encode(is_behind=taken_step is not None, begins_iteration=begins_iteration)
-            plan = plan._replace(trained_ms=min(trained_ms, 2**32 - 1))
-            own = self._describe_step(plan, positions, compute_s)
+            is_behind = taken_step is not None
+            gradients = GradientPlan(self.history, min(trained_ms, MAX_SHORT_COUNT), begins_iteration, is_behind)
+            plan = RoundPlan(self._encode(is_behind=is_behind), self.history.digest, gradients=gradients)
+            own = self._describe_step(positions, compute_s, is_behind=is_behind)
             request = RoundRequest(plan, self.history.round, local_step, float(weight), self.gossip.max_pause_s, 0.0)
             request = request._replace(step_state=to_wire(own))
             if len(self._script.models) > 1:  # their swarms would have to replay the same number of iterations
@@ -177,35 +179,24 @@ class GradientEngine(PeerEngine):
                 why = answer
         raise SwarmError(f"this peer cannot average its gradients at local step {local_step}: {why}")
 
-    def _encode(self, *, is_behind: bool, begins_iteration: bool) -> RoundPlan:
-        plan = RoundPlan(
-            kind="gradients",
-            bits=self._bits,
-            reference_id=self.history.digest,
-            first_stripe=0,
-            num_stripes=self.exchange.layout.num_stripes,
-            bit_budget=self._bits,
-            is_behind=is_behind,
-            is_sampled=False,
-            begins_iteration=begins_iteration,
-            history=self.history,
-        )
+    def _encode(self, *, is_behind: bool) -> MessageFormat:
+        format = self.exchange.layout.whole_format(self._bits, "gradients")._replace(is_sampled=False)
         self.snapshot.invalidate()
         self.buffers.skip_to(self.history.round + 1)
         self.snapshot.live_state.gradients.is_leader = self._leader == self.peer_index and not is_behind
         self._leader = None
-        self.exchange.encode(plan)
-        return plan
+        self.exchange.encode(format)
+        return format
 
     def _find_invited(self) -> tuple[str, ...]:
         processes = self._script.latest_group
         return tuple(member.peer_id for member in self.network.view.training if member.process in processes)
 
-    def _describe_step(self, plan: RoundPlan, positions: tuple[LoaderPosition, ...], compute_s: float) -> StepState:
+    def _describe_step(self, positions: tuple[LoaderPosition, ...], compute_s: float, *, is_behind: bool) -> StepState:
         state = self.snapshot.live_state
         has_only_sgd = {*map(type, state.optimizer_steps.optimizers)} == {torch.optim.SGD}
         return StepState(
-            is_behind=plan.is_behind,
+            is_behind=is_behind,
             since_round=self._since_round,
             peer_index=self.peer_index,
             wanted_bits=self._bit_choice.wanted(compute_s) if has_only_sgd else 8,
@@ -220,7 +211,7 @@ class GradientEngine(PeerEngine):
         assert pending is not None
         while not pending.wait(_POLL_S):
             self.network.restart_if_dead_or_hung()
-            if pending.request.plan.begins_iteration or waited_s >= _BRIEF_WAIT_S:
+            if pending.request.plan.gradients.begins_iteration or waited_s >= _BRIEF_WAIT_S:
                 self.snapshot.serve_model_requests(local_step)
             if self.network.view.has_download:
                 self._notifier.say_once(
@@ -256,8 +247,8 @@ class GradientEngine(PeerEngine):
 
     def _apply(self, result: RoundResult, own: StepState, local_step: int, *, blocked_s: float) -> AveragedGradients:
         assert result.plan is not None
-        kinds = self.exchange.decode(result.plan) if result.outcome == "averaged" else []
-        self.history = self.history.extend(result.plan.reference_id, trained_ms=result.plan.trained_ms)
+        kinds = self.exchange.decode(result.plan.format) if result.outcome == "averaged" else []
+        self.history = self.history.extend(result.plan.reference_id, trained_ms=result.plan.gradients.trained_ms)
         self._time.record_loss({*self._group} - {*result.group, self.peer_index})
         self._time.record_mean(result.group, is_complete=True, present=result.group.__contains__)
 
@@ -310,12 +301,13 @@ class GradientEngine(PeerEngine):
     def _choose_bits(self, result: RoundResult, members: Sequence[StepState]) -> None:
         if result.plan is None or result.outcome != "averaged":
             return
+        bits = result.plan.format.bits
         if members[0].peer_index == self.peer_index:
-            text = f"each backward pass waits for the mean of all gradients, in {result.plan.bits} bits for each value"
-            self._notifier.say_once("pace", text, about=result.plan.bits)
+            text = f"each backward pass waits for the mean of all gradients, in {bits} bits for each value"
+            self._notifier.say_once("pace", text, about=bits)
         if self.gossip.compression == "auto":
             if not result.is_fetched:
-                self._bit_choice.record(round=result.round, bits=result.plan.bits, seconds=result.allreduce_s)
+                self._bit_choice.record(round=result.round, bits=bits, seconds=result.allreduce_s)
             self._bits = max(each.wanted_bits for each in members)  # the slowest peer knows the time of a step
 
     def _report_absent_members(self, result: RoundResult) -> None:

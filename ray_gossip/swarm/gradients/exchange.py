@@ -13,7 +13,7 @@ from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, workspace_bytes
 from ray_gossip.swarm.link.exchange import Exchange
 from ray_gossip.swarm.link.network_client import NetworkClient
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _MAX_FIRST_ROUNDS = 16  # a loop may update its parameters without an optimizer
 
@@ -29,18 +29,18 @@ class GradientExchange(Exchange):
         self.codec = GradientCodec(state.gradients, self.layout)
         self._num_first_rounds = 0
 
-    def encode(self, plan: RoundPlan) -> None:
+    def encode(self, format: MessageFormat) -> None:
         """Writes the message to shared memory, and waits until the device has done that."""
         if self._state.optimizer_steps.optimizers or self._num_first_rounds == _MAX_FIRST_ROUNDS:
             self._run_or_fall_back(lambda: self._choose_device_if_due(self._try_device))
         else:
             self._num_first_rounds += 1
 
-        if not self._run_or_fall_back(lambda: self.codec.encode(plan, self._link_memory.message)):
-            self.codec.encode(plan, self._memory.message)
+        if not self._run_or_fall_back(lambda: self.codec.encode(format, self._link_memory.message)):
+            self.codec.encode(format, self._memory.message)
         self._link.mark_queued_work()()
 
-    def decode(self, agreed: RoundPlan) -> list[GradientKind]:
+    def decode(self, agreed: MessageFormat) -> list[GradientKind]:
         """Returns what each gradient is now."""
         if not self._run_or_fall_back(lambda: self.codec.decode(agreed, self._link_memory.answer)):
             self.codec.decode(agreed, self._memory.answer)

@@ -35,7 +35,8 @@ from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ModelOrigin
+from ray_gossip.swarm.protocol.messages import ModelOrigin
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 from ray_gossip.system import usage
 
 _WHOLE_MODEL = ModelRequest()

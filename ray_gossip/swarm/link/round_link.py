@@ -20,7 +20,8 @@ from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.membership import Membership
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.messages import plan_from_wire, plan_to_wire
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 # Requests and results travel as plain tuples, because pickle takes longer for a class than for all its values.
 _RESULT_FIELDS = operator.attrgetter(*(each.name for each in dataclasses.fields(RoundResult) if each.name != "plan"))
@@ -74,19 +75,19 @@ class RoundLink:
 
     def send(self, request: RoundRequest) -> None:
         if not self._exit_reason:  # or it would overwrite a request to the next process
-            _write(self._request, (tuple(request.plan), *request[1:]))
+            _write(self._request, (plan_to_wire(request.plan), *request[1:]))
             os.eventfd_write(self.request_event, 1)
 
     def take_request(self) -> RoundRequest:
         os.eventfd_read(self.request_event)
         plan, *others = pickle.loads(self._request)  # noqa: S301 - from this peer's training process
-        return RoundRequest(RoundPlan._make(plan), *others)
+        return RoundRequest(_read_plan(plan), *others)
 
     def reply(self, requested_round: int, result: RoundResult | SwarmError, view: ViewUpdate | None) -> None:
         if isinstance(result, SwarmError):
             _write(self._result, (result, None, view))
         else:
-            _write(self._result, (_RESULT_FIELDS(result), result.plan and tuple(result.plan), view))
+            _write(self._result, (_RESULT_FIELDS(result), result.plan and plan_to_wire(result.plan), view))
         self._answered_round[0] = requested_round
         os.eventfd_write(self.result_event, 1)
 
@@ -106,7 +107,7 @@ class RoundLink:
             result, plan, view = pickle.loads(self._result)  # noqa: S301 - from this peer's network process
             if not isinstance(result, SwarmError):
                 result = RoundResult(*result)
-                result.plan = plan and RoundPlan._make(plan)
+                result.plan = plan and _read_plan(plan)
             if view is not None:
                 pending.on_view(view)
             pending.outcome = result
@@ -150,6 +151,10 @@ class PendingRound:
         if self.outcome is None:
             self._link.receive(self, timeout_s)
         return self.outcome is not None
+
+
+def _read_plan(wire: bytes) -> RoundPlan:
+    return plan_from_wire(memoryview(wire))[0]
 
 
 def _write(memory: memoryview, value: object) -> None:

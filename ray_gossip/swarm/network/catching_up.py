@@ -23,7 +23,8 @@ from ray_gossip.swarm.network.messenger import Messenger
 from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.protocol.catching_up import CatchUp
 from ray_gossip.swarm.protocol.membership import Membership
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo, AnswersRequest, OfferRequest
+from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, OfferRequest
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, RoundPlan
 from ray_gossip.system.log import suppress_and_log
 
 logger = logging.getLogger(__name__)
@@ -105,7 +106,7 @@ class CatchUpRunner:
         with suppress_and_log(logger, "download missed means", *TRANSFER_ERRORS):
             async with contextlib.aclosing(self.downloader.fetch_answers(donors, axis, answers)) as arriving:
                 async for answer, content in arriving:
-                    blocks = self.downloader.layout.split_message(content, answer.plan).blocks
+                    blocks = self.downloader.layout.split_message(content, answer.plan.format).blocks
                     await self._store(axis, answer, partial(_copy_blocks, blocks))
             return True
         return False
@@ -121,7 +122,7 @@ class CatchUpRunner:
 
         # The trainer gets it as an answer that leads from no reference to this one.
         layout, origin = self.downloader.layout, model.origin
-        plan = layout.whole_plan(32)._replace(reference_id=origin.reference_id, worth=origin.worth)
+        plan = RoundPlan(layout.whole_format(32), origin.reference_id, worth=origin.worth)
         answer = AnswerInfo(NO_REFERENCE, max(0, origin.round), plan)
         basis = BasisSource.unpack(model.basis)
         await self._store(axis, answer, lambda blocks: write_blocks(layout, model.state, 32, out=blocks), basis)
@@ -140,13 +141,13 @@ class CatchUpRunner:
     ) -> None:
         """Lets a function write the blocks of an answer, once the trainer has made room for them."""
         layout, listener = self.downloader.layout, self.listener
-        while len(listener.free_bytes) < layout.message_bytes(answer.plan):
+        while len(listener.free_bytes) < layout.message_bytes(answer.plan.format):
             self._lacks_room = True
             await asyncio.sleep(_POLL_S)
         self._lacks_room = False
 
         async with self.storing:
-            message = layout.split_message(self._memory.missed_answers[listener.free_bytes.start :], answer.plan)
+            message = layout.split_message(self._memory.missed_answers[listener.free_bytes.start :], answer.plan.format)
             await asyncio.to_thread(write, message.blocks)
             with self._membership.lock:
                 listener.record_fetched_answer(axis, answer, basis)

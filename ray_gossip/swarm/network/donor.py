@@ -29,7 +29,6 @@ from ray_gossip.swarm.network.sections import KEEP_ALIVE, MIN_CHUNK_BYTES, Secti
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
 from ray_gossip.swarm.protocol.messages import (
     MAX_LISTED_ANSWERS,
-    NO_REFERENCE,
     AnswerInfo,
     AnswerList,
     AnswersRequest,
@@ -41,6 +40,7 @@ from ray_gossip.swarm.protocol.messages import (
     to_wire,
 )
 from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 from ray_gossip.system.usage import check_memory_for_copy
 
 _MAX_CHUNK_BYTES = 2**19
@@ -263,7 +263,7 @@ class Donor:
         check_memory_for_copy(values.nbytes)
         values = values.clone()
         for answer, content in answers:
-            basis = add_answer(self._layout, values, basis, answer.plan, torch.from_numpy(content))
+            basis = add_answer(self._layout, values, basis, answer.plan.format, torch.from_numpy(content))
         return Section([values, basis.pack()])
 
 

@@ -138,7 +138,7 @@ class Downloader:
         self, donors: Sequence[str], axis: int, answers: Sequence[AnswerInfo]
     ) -> AsyncGenerator[tuple[AnswerInfo, Tensor], None]:
         """Yields listed answers with their bytes, in order. Raises one of `TRANSFER_ERRORS`."""
-        sizes = [self.layout.message_bytes(each.plan) for each in answers]
+        sizes = [self.layout.message_bytes(each.plan.format) for each in answers]
         count = max(1, _MAX_BATCH_BYTES // max(sizes, default=1))
         for first in range(0, len(answers), count):
             batch = answers[first : first + count]
@@ -150,7 +150,7 @@ class Downloader:
 
     def _check_answers(self, answers: Sequence[AnswerInfo], reference_id: int) -> None:
         for answer in answers:
-            if answer.reference_id != reference_id or not self.layout.can_hold(answer.plan):
+            if answer.reference_id != reference_id or not self.layout.can_hold(answer.plan.format):
                 raise BadTransferError("its means do not fit this peer's model")
             reference_id = answer.plan.reference_id
 

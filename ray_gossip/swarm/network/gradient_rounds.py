@@ -8,7 +8,6 @@ import time
 from collections.abc import Sequence
 
 from ray_gossip.events.causes import Cause, Causes, Code
-from ray_gossip.swarm.codec.planning import agree_on_plan
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.codec.slices import Slices
 from ray_gossip.swarm.link.round_link import RoundRequest
@@ -18,7 +17,9 @@ from ray_gossip.swarm.network.rounds import RoundRunner
 from ray_gossip.swarm.protocol.gradient_rounds import GradientRounds
 from ray_gossip.swarm.protocol.group_formation import NOBODY
 from ray_gossip.swarm.protocol.history import History
-from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, Header, RoundPlan
+from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, Header
+from ray_gossip.swarm.protocol.round_decision import decide_round
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 from ray_gossip.system.log import suppress_and_log
 
@@ -48,7 +49,7 @@ class GradientRoundRunner(RoundRunner):
             replays=request.replays,
         )
         result = RoundResult(round=round.number, outcome="failed")
-        if request.plan.begins_iteration:
+        if request.plan.gradients.begins_iteration:
             self._wait_for_downloads()
         with self._lock:
             self._membership.record_progress(local_step=request.local_step)
@@ -105,8 +106,9 @@ class GradientRoundRunner(RoundRunner):
         formed_at = time.monotonic()
         result.matchmaking_s += formed_at - started
 
-        agreed, misfit = agree_on_plan(group, self._layout.num_stripes)
-        if misfit or not self._is_whole(agreed):
+        decision = decide_round(group, can_hold=self._layout.can_hold)
+        agreed = decision.plan
+        if decision.obstacle is not None or not self._is_whole(agreed.format):
             raise RoundAborted("failed", Cause(Code.BAD_PART))
         indices = tuple(sorted(self._peer_indices(group.members).values()))
         if len(indices) < len(group.members):  # it has just been replaced
@@ -117,10 +119,10 @@ class GradientRoundRunner(RoundRunner):
             if self._rounds.needs_packets:  # groupmates may have closed their connections
                 self._poller.poll(0)
             self._signals.is_in_allreduce, self._signals.missing = True, NOBODY
-            slices = self._slicer.split(sent, group, agreed, round=round.number)
+            slices = self._slicer.split(sent, decision, round=round.number)
             header = Header(group.id, request.weight, step_state=request.step_state)
             self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
-            self._slicer.finish(agreed, num_axes=1)
+            self._slicer.finish(agreed.format, num_axes=1)
             self._add_allreduce_time(result, formed_at, early_from=started if proposed_to and slices.early else None)
 
         mean = AnswerInfo(
@@ -138,10 +140,9 @@ class GradientRoundRunner(RoundRunner):
         self._step_states = tuple(allreduce.step_states)
         return ()
 
-    def _is_whole(self, plan: RoundPlan) -> bool:
-        return (
-            plan.kind == "gradients" and plan.num_stripes == self._layout.num_stripes and plan.second_moments == (0, 0)
-        )
+    def _is_whole(self, format: MessageFormat) -> bool:
+        has_all_stripes = format.num_stripes == self._layout.num_stripes
+        return format.kind == "gradients" and has_all_stripes and format.second_moments == (0, 0)
 
     def _wait_for_downloads(self) -> None:
         """Holds up the swarm while a joining peer downloads this model.
@@ -155,7 +156,7 @@ class GradientRoundRunner(RoundRunner):
     async def _fetch_mean(self, round: Round, donors: Sequence[str]) -> AnswerInfo | None:
         """Puts the mean that follows this peer's history into shared memory, if a donor still has it."""
         answers = await self._downloader.list_answers(donors, AnswersRequest(0, round.plan.reference_id))
-        if not answers or answers[0].round != round.number or not self._is_whole(answers[0].plan):
+        if not answers or answers[0].round != round.number or not self._is_whole(answers[0].plan.format):
             return None
         if not round.replays and self._membership.own.peer_index not in answers[0].group:
             return None
@@ -173,4 +174,4 @@ class GradientRoundRunner(RoundRunner):
         else:  # no other peer can repeat a step on this peer's own gradient
             with self._lock:
                 self._answers.restart(0, answer.plan.reference_id)
-        return self._rounds.history.extend(answer.plan.reference_id, trained_ms=answer.plan.trained_ms)
+        return self._rounds.history.extend(answer.plan.reference_id, trained_ms=answer.plan.gradients.trained_ms)

@@ -8,7 +8,8 @@ from hivemind.utils import MPFuture, get_dht_time
 
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.messages import MalformedMessageError, RoundPlan, from_wire, to_wire
+from ray_gossip.swarm.protocol.messages import MalformedMessageError, from_wire, to_wire
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 from ray_gossip.swarm.protocol.rounds import RoundAborted
 
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`

@@ -22,7 +22,8 @@ from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo, Proposal, RoundPlan
+from ray_gossip.swarm.protocol.messages import AnswerInfo, Proposal
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, PacePlan, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round
 
 # A wait costs every member its time, and listening costs one member about a step. So a group waits for this share of
@@ -85,7 +86,7 @@ class Listener:
         """
         called = {call.stage.round for call in calls}
         reachable = {*filter(self.can_reach, called)}
-        intervals_s = [call.plan.interval_s for call in calls if call.plan and call.stage.round in reachable]
+        intervals_s = [call.plan.pace.interval_s for call in calls if call.plan and call.stage.round in reachable]
         if not intervals_s:
             return math.inf
         interval_s = min(intervals_s)
@@ -93,15 +94,10 @@ class Listener:
             return wait_s
 
         plan = RoundPlan(
-            kind="lasting",
-            bits=next(filter(self._has_room, BIT_WIDTHS)),
-            reference_id=self._reference_id(self._next_round),
-            first_stripe=0,
-            num_stripes=self._layout.num_stripes,
-            bit_budget=32.0,
-            interval_s=interval_s,
+            self._layout.whole_format(next(filter(self._has_room, BIT_WIDTHS))),
+            self._reference_id(self._next_round),
             is_listening=True,
-            allows_low_rank=self.allows_low_rank,
+            pace=PacePlan(allows_low_rank=self.allows_low_rank, interval_s=interval_s),
         )
         return Round(number=self._next_round, wait_s=max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * interval_s), plan=plan)
 
@@ -140,7 +136,7 @@ class Listener:
     def _store(self, axis: int, reference_id: int, result: RoundResult, basis: BasisSource | None = None) -> None:
         self._missed.append(MissedRound(axis, reference_id, result, self.free_bytes.start, basis))
         if result.outcome == "averaged" and result.plan is not None:
-            num_bytes = self._layout.message_bytes(result.plan)
+            num_bytes = self._layout.message_bytes(result.plan.format)
             self.free_bytes = self.free_bytes[num_bytes + -num_bytes % 8 :]  # a message begins with float32
 
     def _wait_for_trainer_s(self, interval_s: float, trainer: TrainerTimes) -> float:
@@ -172,7 +168,7 @@ class Listener:
         has_moved = result.outcome == "averaged" and self._reference_ids[axis] != NO_REFERENCE
         if has_moved and agreed is not None and agreed.is_lasting:
             self._reference_ids[axis] = agreed.reference_id
-            self._usual_bits = agreed.bits
+            self._usual_bits = agreed.format.bits
 
     def _reference_id(self, round: int) -> int:
         axis = self._axis(round)

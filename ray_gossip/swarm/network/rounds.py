@@ -26,7 +26,7 @@ from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.final_values import FinalValues
-from ray_gossip.swarm.codec.planning import agree_on_plan, axis_of_round, weigh_by_worth
+from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
@@ -43,20 +43,14 @@ from ray_gossip.swarm.network.hivemind_matchmaking import find_group_with_hivemi
 from ray_gossip.swarm.network.listening import TrainerTimes
 from ray_gossip.swarm.network.messenger import ANSWER_S, Messenger
 from ray_gossip.swarm.network.poller import Connection
-from ray_gossip.swarm.protocol.catching_up import find_holders
 from ray_gossip.swarm.protocol.consensus_control import parameter_summary
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, Step, WantedReference
 from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, NOBODY, Group
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, NO_VERSION, FinalWorth, ReferenceVersion
-from ray_gossip.swarm.protocol.messages import (
-    NO_REFERENCE,
-    AnswerInfo,
-    AnswersRequest,
-    Header,
-    RoundPlan,
-    header_to_wire,
-)
+from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, Header, header_to_wire
 from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.swarm.protocol.round_decision import RoundDecision, decide_round
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, MessageFormat, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 from ray_gossip.system.log import suppress_and_log
 
@@ -158,7 +152,7 @@ class RoundRunner:
             excuse=lambda: self._reason_to_skip_round(is_finite=math.isfinite(norm)),
         )
         result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,))
-        if plan.is_sampled:  # the sketch is NaN if the norm is
+        if plan.format.is_sampled:  # the sketch is NaN if the norm is
             result.sketch_before = result.sketch_after = tuple((self._summary[1:] + 0 * norm).tolist())
         with self._lock:
             membership.record_progress(local_step=request.local_step)
@@ -169,14 +163,14 @@ class RoundRunner:
         try:
             agreed = self._run_stages(round, request.weight, result)
             result.round = round.number
-            self._describe_mean(plan, agreed, result)
+            self._describe_mean(plan.format, agreed, result)
         except RoundAborted as ended:
             result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
 
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
         with self._lock:
             self._end_round()
-            self.listener.allows_low_rank = plan.allows_low_rank
+            self.listener.allows_low_rank = plan.pace.allows_low_rank
             self.listener.record_own_round(request.reference_ids, result)
             self._catch_up_if_behind(round)
             result.interval_multiplier = 1 if control is None else control.end_round()
@@ -207,7 +201,7 @@ class RoundRunner:
         """
         agreed = self._run_stage(round, self._memory.message, weight, result)
         while round.position + 1 < len(round.stages):
-            answer, averaged_with = self._memory.answer[: self._layout.message_bytes(agreed)], result.group
+            answer, averaged_with = self._memory.answer[: self._layout.message_bytes(agreed.format)], result.group
             sent = self._compute(self._spare[: len(answer)].copy_, answer)
             with self._lock:
                 round.plan = agreed._replace(worth=agreed.worth._replace(max_lag=round.plan.worth.max_lag))
@@ -222,7 +216,7 @@ class RoundRunner:
             result.group = tuple(sorted({*averaged_with, *result.group}))
 
         num_peers = len(self._membership.view.training_in_round(round.number))
-        is_swarm_mean = agreed.kind == "exact" or len(result.group) == num_peers
+        is_swarm_mean = agreed.format.kind == "exact" or len(result.group) == num_peers
         if is_swarm_mean and not agreed.is_lasting and self._gossip.is_compressed:
             return self._compute(self._slicer.name_common_reference, agreed)
         return agreed
@@ -231,7 +225,7 @@ class RoundRunner:
         """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
         rounds, started = self._protocol.rounds, time.monotonic()
         group_size = len(round.stages[0]) if round.stages else self._gossip.group_size
-        bits = round.plan.bits_per_parameter
+        bits = round.plan.format.bits_per_parameter
         sample = self._samples.take_for_round(round.number, group_size=group_size, bits_per_parameter=bits)
         try:
             proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, update_sample=sample)
@@ -242,23 +236,15 @@ class RoundRunner:
         if self._gossip.robust != "none" and len(formed.members) < MIN_ROBUST_GROUP:
             raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(formed.members))), *rounds.absent)
 
-        group = weigh_by_worth(find_holders(formed))
-        agreed, misfit = agree_on_plan(group, self._layout.num_stripes)
-        result.plan = agreed
-        result.causes += rounds.leave_out_other_references(formed, group)
-        if misfit or self._layout.message_bytes(agreed) > len(self._slicer.answer):
-            raise RoundAborted("alone", Cause(misfit or Code.NEW_REFERENCE))
-        if agreed.is_listening:  # nobody has sent anything, so the reference stays
-            rounds.keep_group()
-            raise RoundAborted("alone")
-
+        decision = self._decide(round, formed, result)
+        group, agreed = decision.group, decision.plan
         result.group = tuple(sorted(self._peer_indices(group.members).values()))
         result.causes += rounds.absent
         if rounds.needs_packets:  # groupmates may have closed their connections, while this peer was suspended
             self._poller.poll(0)
         self._signals.is_in_allreduce = True
         self._signals.missing = NOBODY
-        slices = self._slicer.split(sent, group, agreed, round=round.number)
+        slices = self._slicer.split(sent, decision, round=round.number)
         result.is_only_sender = len(slices.part_bits) == 1
         header = Header(group.id, round.weight_of(weight), update_sample=sample)
         try:
@@ -270,11 +256,31 @@ class RoundRunner:
         finally:
             self._add_allreduce_time(result, formed_at, early_from=started if proposed_to and slices.early else None)
         rounds.keep_group()
-        self._slicer.finish(agreed, num_axes=round.num_axes or 0)
-        result.is_behind |= self._poller.own in slices.behind
+        self._slicer.finish(agreed.format, num_axes=round.num_axes or 0)
+        result.is_behind |= self._poller.own in decision.outdated
         if agreed.is_lasting and round.num_axes:
             self._record_mean(round, group, AnswerInfo(round.plan.reference_id, round.number, agreed, result.group))
         return agreed
+
+    def _decide(self, round: Round, formed: Group, result: RoundResult) -> RoundDecision:
+        """Returns the decision of a group. Raises RoundAborted unless this peer takes part in an all-reduce."""
+        rounds, min_size = self._protocol.rounds, self._gossip.resolved_min_group_size
+        decision = decide_round(formed, can_hold=self._layout.can_hold, min_size=min_size, absent=rounds.absent)
+        result.plan = decision.plan
+        if decision.catching_up:
+            result.causes += self._name_members(dict.fromkeys(decision.catching_up, Cause(Code.CATCHING_UP)))
+
+        if self._poller.own in decision.catching_up:
+            round.holders = decision.group.members
+            raise RoundAborted("alone")
+        if decision.obstacle is not None:
+            raise RoundAborted("alone", *decision.obstacle)
+        if self._layout.message_bytes(decision.plan.format) > len(self._slicer.answer):
+            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
+        if decision.plan.is_listening:  # nobody has sent anything, so the reference stays
+            rounds.keep_group()
+            raise RoundAborted("alone")
+        return decision
 
     def _record_mean(self, round: Round, group: Group, answer: AnswerInfo) -> None:
         axis, members = axis_of_round(self._gossip, round.number, round.num_axes or 0), group.members
@@ -285,7 +291,7 @@ class RoundRunner:
             self._log_answer(axis, answer, members)
 
     def _log_answer(self, axis: int, answer: AnswerInfo, members: Sequence[str]) -> None:
-        num_bytes = self._layout.message_bytes(answer.plan)
+        num_bytes = self._layout.message_bytes(answer.plan.format)
         with self._lock:
             content = self._answers.take_spare()  # page faults in new memory take several times as long as the copy
         if content is None or len(content) != num_bytes:
@@ -360,8 +366,8 @@ class RoundRunner:
 
     def _begin_round(self, round: Round, answer: Tensor) -> None:
         if round.plan.is_lasting:
-            previous_id = self._answers.previous_id(round.plan.reference_id)
-            round.plan = self._catch_up.rules.describe(round.plan._replace(previous_id=previous_id))
+            recovery = self._catch_up.rules.describe(self._answers.previous_id(round.plan.reference_id))
+            round.plan = round.plan._replace(recovery=recovery)
         self._slicer.answer = answer
         self._poller.is_expecting = True
         self._protocol.rounds.begin(round)
@@ -388,7 +394,8 @@ class RoundRunner:
             agreed: None in the final average. That allows any weights, and waits as long as `gossip.allreduce_s`
                 allows: a failure starts all connections anew, and failure detection ends the wait for a dead member.
         """
-        gossip, started, is_exact = self._gossip, time.monotonic(), agreed is None or agreed.kind == "exact"
+        gossip, started = self._gossip, time.monotonic()
+        is_exact = agreed is None or agreed.format.kind == "exact"
         connections = proposed_to = {member: each for member, each in proposed_to.items() if each.channel.fileno() >= 0}
         if len(connections) + 1 < len(slices.chunks):
             connections = self._connect(slices.chunks.keys() - {self._poller.own}, header, agreed) | proposed_to
@@ -447,12 +454,12 @@ class RoundRunner:
             self._run_in_event_loop(connect())
         return {member: found for member in members if (found := self._poller.connections.get(member))}
 
-    def _describe_mean(self, plan: RoundPlan, agreed: RoundPlan, result: RoundResult) -> None:
+    def _describe_mean(self, sent: MessageFormat, agreed: RoundPlan, result: RoundResult) -> None:
         result.plan = agreed
-        if agreed.is_lasting or (self._gossip.is_quantized and agreed.kind != "exact"):
-            result.fragment_share = agreed.share
+        if agreed.is_lasting or (self._gossip.is_quantized and agreed.format.kind != "exact"):
+            result.fragment_share = agreed.format.share
         alpha = result.alpha(self._gossip)
-        change = self._meter.measure(self._memory.message, plan, self._memory.answer, agreed)
+        change = self._meter.measure(self._memory.message, sent, self._memory.answer, agreed.format)
         result.delta_norm = alpha * change.norm
         if change.sketch is not None:
             result.sketch_after = tuple((self._summary[1:] + alpha * change.sketch).tolist())
@@ -605,7 +612,7 @@ class RoundRunner:
         if answers and answers[-1].plan.reference_id == wanted.version.id:
             with suppress_and_log(logger, "download the last means", *TRANSFER_ERRORS):  # then all send whole weights
                 async for answer, content in self._downloader.fetch_answers(wanted.holders, 0, answers):
-                    await asyncio.to_thread(values.move_reference, answer.plan, content)
+                    await asyncio.to_thread(values.move_reference, answer.plan.format, content)
                 return wanted.version._replace(checksum=await asyncio.to_thread(values.reference_checksum))
         return NO_VERSION
 

@@ -32,14 +32,8 @@ from ray_gossip.swarm.network.downloader import (
 )
 from ray_gossip.swarm.network.sections import Section, split_into_sections
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
-from ray_gossip.swarm.protocol.messages import (
-    NO_REFERENCE,
-    AnswersRequest,
-    OfferRequest,
-    SectionName,
-    TensorInfo,
-    TransferHeader,
-)
+from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, SectionName, TensorInfo, TransferHeader
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 from ray_gossip.system import usage
 from ray_gossip.system.log import suppress_and_log
 

@@ -18,7 +18,7 @@ from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.host import CpuUsage, Host
 from ray_gossip.swarm.pacing.round_timing import RoundTimer, min_work_s
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting for late means
 _MAX_CREDIT = 2.0  # local steps that it may lose beyond that share
@@ -109,7 +109,7 @@ class AutoPace:
         self._credit = min(_MAX_CREDIT, self._credit + WAIT_BUDGET)
         step_cpu_s = self._measure_cpu(self._host.cpu_usage(), began_at)
 
-        agreed = result.plan
+        agreed = result.plan and result.plan.format
         if agreed is not None and agreed.is_low_rank and not self._gossip.fixed_rank:
             self._check_work_of_low_rank()
         if result.outcome != "averaged" or agreed is None or not self._gossip.may_wait_at_every_step:
@@ -157,7 +157,7 @@ class AutoPace:
         return (usage.cpu_s - earlier.cpu_s) / num_steps
 
     def _round_cost(
-        self, result: RoundResult, agreed: RoundPlan, pace: Pace, lost_s: float, step_cpu_s: float
+        self, result: RoundResult, agreed: MessageFormat, pace: Pace, lost_s: float, step_cpu_s: float
     ) -> RoundCost:
         timer, view = self._timer, self._host.view
         peers_per_core = 0.0
@@ -194,7 +194,7 @@ class AutoPace:
             return self._gossip.bits
         return None if self._planner.num_axes else min_bits(is_lasting=False, has_reference=True)
 
-    def _count_bits(self, agreed: RoundPlan, pace: Pace) -> float:
+    def _count_bits(self, agreed: MessageFormat, pace: Pace) -> float:
         """Returns what an all-reduce has sent for each parameter, in the unit of `Pace.bits`."""
         if self._gossip.fixed_rank and agreed.is_low_rank:
             return ENOUGH_BITS

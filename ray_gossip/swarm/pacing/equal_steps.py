@@ -183,8 +183,9 @@ class EqualSteps:
                 self._history.record_round(counts, result.group)
         if self.is_enabled or (self._host.awaits_groupmates and self._host.view.has_equal_steps):
             self._report_absent_members(result)
-        if not self.is_enabled or (agreed := result.plan) is None:
+        if not self.is_enabled or result.plan is None:
             return
+        agreed = result.plan.pace
         self._group_step, self._group_step_at_s = agreed.step, self._host.clock()
 
         with self._lock:

@@ -178,7 +178,7 @@ class LagTracker:
         self._next_round = result.round + 1
         if (agreed := result.plan) is not None:
             self._best = self._best if agreed.worth.lag_behind(self._best) > 0 else agreed.worth
-            self._has_low_rank = agreed.is_low_rank
+            self._has_low_rank = agreed.format.is_low_rank
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
 
     def record_round(
@@ -228,7 +228,7 @@ class LagTracker:
     def _take_worth_of_mean(self, result: RoundResult, local_step: int) -> None:
         """An outdated model keeps its own worth until it has got enough of the mean."""
         assert result.plan is not None
-        agreed, worth = result.plan, result.plan.worth
+        agreed, worth = result.plan.format, result.plan.worth
         if result.is_behind:
             self.time.drop(present=self._view.find_training)
             share = agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS)

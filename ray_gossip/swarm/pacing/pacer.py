@@ -34,7 +34,7 @@ from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.pacing.round_timing import RoundTimer
 from ray_gossip.swarm.protocol.group_formation import Lateness
 from ray_gossip.swarm.protocol.members import Member
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
@@ -429,7 +429,7 @@ class Pacer:
         worth = self.lag.worth(local_step, max_lag=self.max_lag)
         if not self.equal_steps.is_enabled:
             step_s = timer.usual_step_s if self.round.delay else 0.0
-            return plan._replace(worth=worth, step_s=step_s)
+            return plan._replace(worth=worth, pace=plan.pace._replace(step_s=step_s))
 
         interval = int(timer.interval_before_round(timer.next_round))
         if self._is_auto and self.round.delay is None and not timer.is_waiting:
@@ -437,7 +437,7 @@ class Pacer:
         timer.fix_next_round(local_step + interval)  # until the group has agreed on one
         step = self.equal_steps.step_at(local_step)
         step_s = 2 * timer.usual_step_s if self.equal_steps.is_lagging else timer.usual_step_s
-        return plan._replace(worth=worth, step=step, interval_steps=interval, step_s=step_s)
+        return plan._replace(worth=worth, pace=plan.pace._replace(step=step, interval_steps=interval, step_s=step_s))
 
     def end_round(self, result: RoundResult, local_step: int) -> None:
         """Records the result that the host has just applied."""
@@ -454,7 +454,7 @@ class Pacer:
         if result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             timer.record_round_durations(matchmaking_s=result.matchmaking_s, allreduce_s=result.allreduce_s)
         if result.plan is not None:
-            timer.groupmate_step_s = result.plan.step_s if self.equal_steps.is_enabled or round.delay else 0.0
+            timer.groupmate_step_s = result.plan.pace.step_s if self.equal_steps.is_enabled or round.delay else 0.0
         if self._is_auto:
             self._is_idle = self._may_idle(result)
             self._auto.choose_interval(has_averaged=not self._is_idle)

@@ -11,7 +11,8 @@ from collections.abc import Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo
+from ray_gossip.swarm.protocol.messages import AnswerInfo
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 
 FEW_ANSWERS = 8  # so many are worth keeping whatever their size, because a download also costs copies and round trips
 

@@ -17,52 +17,16 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from ray_gossip.events.notifier import Notifier
-from ray_gossip.mixing.worth import find_best
 from ray_gossip.swarm.protocol.answer_log import FEW_ANSWERS
-from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.membership import Membership
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo, AnswersRequest, RoundPlan
+from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, RecoveryPlan
 
-CHEAP_BUDGET = 16  # bits for each parameter. Two such rounds build a reference, sooner than any download would end
 _MAX_DOWNLOADS, _MAX_ATTEMPTS = 2, 8  # without a round in between
 _CURRENT_ANSWERS = 3  # on each axis; about so many are new by the time that the previous ones have arrived
 _MAX_IDLE_PASSES, _GAINING = 2, 0.9  # passes in which the missing answers have not fallen below this share
 _RETURNING_ROUNDS = 32  # after these, its donors may be gone
 _POLL_S = 0.1
-
-
-def find_holders(group: Group) -> Group:
-    """Returns the members whose reference the group keeps, or the whole group if it should build a new one.
-
-    The reference with the most models that are not outdated wins. A member that lacks only its latest answer counts
-    for it, because the others could not take that answer back.
-    """
-    if len({plan.reference_id for plan in group.plans.values()}) == 1:
-        return group
-    if group.has_only_returning_members:
-        return group
-    plans = [plan for plan in group.plans.values() if plan.is_lasting and plan.reference_id > NO_REFERENCE]
-    is_new_group = 2 * sum(plan.has_new_grid for plan in group.plans.values()) > len(group.plans)
-    if not plans or is_new_group or any(plan.asks_to_rebuild for plan in group.plans.values()):
-        return group
-
-    def supporters(candidate: RoundPlan) -> list[RoundPlan]:
-        return [plan for plan in plans if plan.reference_id in (candidate.reference_id, candidate.previous_id)]
-
-    def rank(candidate: RoundPlan) -> tuple[int, ...]:
-        current = [plan for plan in supporters(candidate) if not plan.is_outdated_by(best_worth)]
-        has_current_sender = any(not plan.is_listening for plan in current)  # a listener does not tell its worth
-        worth = candidate.worth
-        return has_current_sender, len(current), len(supporters(candidate)), *worth[:2], candidate.reference_id
-
-    best_worth = find_best([plan.worth for plan in plans])
-    best = max(plans, key=rank)
-    senders = [plan for plan in supporters(best) if not plan.is_listening]
-    is_building = any(plan.bits == 32 for plan in senders)
-    is_cheap = min((plan.bit_budget for plan in senders), default=0) >= CHEAP_BUDGET
-    if len(supporters(best)) < 2 or is_building or is_cheap:  # a new reference averages while it travels
-        return group
-    return group.keep_only([each for each, plan in group.plans.items() if plan.reference_id == best.reference_id])
 
 
 class Transfers(Protocol):
@@ -107,15 +71,15 @@ class CatchUp:
         self._num_downloads = Counter[int]()
         self._followed = set[int]()
 
-    def describe(self, plan: RoundPlan) -> RoundPlan:
-        """Adds this peer's state to the plan of its next round.
+    def describe(self, previous_id: int) -> RecoveryPlan:
+        """Returns this peer's state for the plan of its next round.
 
         Peers that return together may come to a round that the others run without them. If they averaged with each
         other then, they would lose the group's reference again.
         """
         is_returning = bool(self._followed) and self._returning_rounds > 0
         self._returning_rounds -= is_returning
-        return plan._replace(asks_to_rebuild=self.asks_to_rebuild, is_returning=is_returning)
+        return RecoveryPlan(previous_id, self.asks_to_rebuild, is_returning=is_returning)
 
     def record_mean(self, axis: int, members: Sequence[str]) -> None:
         """Records a round in which this peer has had its group's reference."""

@@ -25,7 +25,8 @@ from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, GroupForma
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.membership import DEAD_S
-from ray_gossip.swarm.protocol.messages import Proposal, RoundPlan, Stage
+from ray_gossip.swarm.protocol.messages import Proposal, Stage
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted, Rounds
 
 _CALL_S = DEAD_S  # a call counts for this long, so that all members have heard it in the same round
@@ -70,9 +71,9 @@ class GradientRounds(Rounds):
     # ---- what the host does ---------------------------------------------------------------------------------------
 
     def begin(self, round: Round) -> None:
-        assert round.plan.history is not None
-        if round.plan.history != self.history:
-            self.skip_to(round.plan.history)
+        assert round.plan.gradients.history is not None
+        if round.plan.gradients.history != self.history:
+            self.skip_to(round.plan.gradients.history)
         self._round, self._plan = round, round.plan
         self._membership.announces_rounds = False
         self._membership.record_progress(round=round.number)
@@ -126,7 +127,7 @@ class GradientRounds(Rounds):
     def receive(self, sender: str, proposal: Proposal) -> None:
         history = self._record_history(sender, proposal)
         is_named = short_id(self._membership.own.peer_id) in proposal.members
-        can_enter = history == self.history or (proposal.plan is not None and proposal.plan.begins_iteration)
+        can_enter = history == self.history or (proposal.plan is not None and proposal.plan.gradients.begins_iteration)
         if history is not None and can_enter and (is_named or proposal.wants_answer):
             self._called_at[sender] = self._membership.clock()
             if self._formation is None:  # this peer may need it for its quorum
@@ -229,7 +230,7 @@ class GradientRounds(Rounds):
             return False
         if peer_id in self._previous_group or peer_id in self._scheduled_ids or not self._previous_group:
             return True
-        if round.plan.begins_iteration:
+        if round.plan.gradients.begins_iteration:
             return self.has_called(peer_id) or peer_id in round.invited
         return self.has_called(peer_id) and self._histories.get(peer_id) == self.history
 
@@ -293,7 +294,7 @@ class GradientRounds(Rounds):
     def _record_history(self, sender: str, proposal: Proposal) -> History | None:
         """Returns the sender's history, or None if the proposal is outdated, or of no member with the same model."""
         member = self._membership.record_of(sender)
-        history = None if proposal.plan is None else proposal.plan.history
+        history = None if proposal.plan is None else proposal.plan.gradients.history
         if history is None or member is None or member.layout != self._membership.own.layout:
             return None
         known = self._histories.get(sender, history)
@@ -336,7 +337,9 @@ class GradientRounds(Rounds):
                 each for each in ahead if each != waiting_id and self._histories[each] == self._histories[waiting_id]
             ]
             self.donors = Donors((waiting_id, *alike), may_hold_mean=False)
-        elif ahead and not self._round.plan.begins_iteration:  # nobody will wait, so the trainer must go on to the next
+        elif (
+            ahead and not self._round.plan.gradients.begins_iteration
+        ):  # nobody will wait, so the trainer must go on to the next
             self.donors = Donors(tuple(ahead), may_hold_mean=False)
         if self.donors is not None:
             self._round.aborted = RoundAborted("alone", Cause(Code.AHEAD))
@@ -356,9 +359,8 @@ class GradientRounds(Rounds):
         """Returns a proposal without members, which tells this peer's history and attempt."""
         if self._plan is None:
             return _SIGN_OF_LIFE
-        return Proposal(
-            Stage(self.history.round, max(0, self._attempt)), plan=self._plan._replace(history=self.history)
-        )
+        plan = self._plan._replace(gradients=self._plan.gradients._replace(history=self.history))
+        return Proposal(Stage(self.history.round, max(0, self._attempt)), plan=plan)
 
 
 def _order_in_time(proposal: Proposal) -> tuple[Stage, bool, int]:

@@ -23,7 +23,8 @@ from typing import NamedTuple
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.swarm.protocol.members import Member, member_order
 from ray_gossip.swarm.protocol.membership import Membership
-from ray_gossip.swarm.protocol.messages import Proposal, RoundPlan, Stage
+from ray_gossip.swarm.protocol.messages import Proposal, Stage
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows whether they are alive
 _MAX_REPEAT_S = 5.0
@@ -40,10 +41,6 @@ class Group(NamedTuple):
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
     plans: Mapping[str, RoundPlan] = {}  # by peer id, in the order of the peer indices; none in the final average
-
-    @property
-    def has_only_returning_members(self) -> bool:
-        return all(plan.is_returning for plan in self.plans.values())
 
     def keep_only(self, peer_ids: Sequence[str]) -> Group:
         """Returns a smaller group for the same stage."""
@@ -230,7 +227,7 @@ class GroupFormation:
 
     def _has_other_generation(self, proposal: Proposal) -> bool:
         """In a round of gradients, the history decides instead."""
-        return proposal.generation != self._own.generation and self._plan.kind != "gradients"
+        return proposal.generation != self._own.generation and self._plan.format.kind != "gradients"
 
     def _is_from_poorly_connected_peer(self, proposal: Proposal) -> bool:
         """Returns whether most of the group is silent only for the sender, which would then split the others."""

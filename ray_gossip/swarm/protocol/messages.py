@@ -12,11 +12,11 @@ import zlib
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar, get_args
 
 import msgpack
-from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
+from pydantic import Field, TypeAdapter, ValidationError
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.events.causes import Cause
-from ray_gossip.mixing.bit_budget import BIT_WIDTHS, mixed_share
+from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import (
@@ -28,13 +28,21 @@ from ray_gossip.swarm.protocol.members import (
     PeerId,
     SwarmProgress,
 )
+from ray_gossip.swarm.protocol.round_plan import (
+    NO_REFERENCE,
+    ROUND_KINDS,
+    GradientPlan,
+    MessageFormat,
+    PacePlan,
+    RecoveryPlan,
+    RoundPlan,
+)
 
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
 MAX_LISTED_ANSWERS = 4096  # in one message
 MAX_AXES = 32  # of a grid
 MAX_NOTE_BYTES = 48 * 1024
-NO_REFERENCE = -1  # the id of a reference that does not exist yet
 SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
 _SUMMARY_BYTES = 4 * (1 + SUMMARY_SKETCH_SIZE)
 _MAX_LIST_BYTES = 2**22
@@ -44,9 +52,10 @@ _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
-_PROPOSAL = struct.Struct("<7Q Iq QQQIQ BBqHHdd???IQIfq???d?B???xxx")  # aligned for the float32 that follows
-_HISTORY = struct.Struct("<QQq")  # follows the proposal in a round of gradients
-HEADER_BYTES = _HEADER.size + _PROPOSAL.size  # in a standing group, without a sample of updates
+_PROPOSAL = struct.Struct("<5QIq")  # without its plan
+_PLAN = struct.Struct("<B BIHHd?B?? QQ q? QQQIQ d?dQId q??? x")  # aligned for the float32 that follows
+_GRADIENT_PLAN = struct.Struct("<QQq I?? xx")  # follows in a round of gradients
+HEADER_BYTES = _HEADER.size + _PROPOSAL.size + _PLAN.size  # in a standing group, without a sample of updates
 
 _Text = Annotated[str, Field(max_length=1000)]
 _Size = Annotated[int, Field(ge=0)]
@@ -88,90 +97,6 @@ class Stage(NamedTuple):
 
     round: Annotated[int, Field(ge=-1, lt=2**53)]
     position: Count = 0
-
-
-def _check_bit_width(bits: int) -> int:
-    if bits not in BIT_WIDTHS:
-        raise ValueError(f"{bits} bits")
-    return bits
-
-
-RoundKind = Literal[
-    "weights",  # the members send their parameters in float32
-    "exact",  # the same along all axes of the grid, which gives the mean of the swarm
-    "common",  # they send their differences from a reference of the whole swarm
-    "lasting",  # they send their differences from the group's previous mean
-    "gradients",  # they hold one model, and send their gradients
-]
-ROUND_KINDS: tuple[RoundKind, ...] = get_args(RoundKind)
-
-
-class RoundPlan(NamedTuple):
-    """What a member sends in a round. The plan on which its group agrees describes the mean."""
-
-    kind: RoundKind
-    bits: Annotated[int, AfterValidator(_check_bit_width)]
-    reference_id: int  # equal only for equal references. With gradients, the reference is the model
-    first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]  # of its fragment; 0 if that is everything
-    num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
-    bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
-    interval_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of the sender's rounds; a group's shortest
-    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `weigh_by_worth`
-    is_listening: bool = (
-        False  # it sends nothing, and has room for an answer of `bits`; see `swarm/network/listening.py`
-    )
-    is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
-    trained_ms: Annotated[int, Field(ge=0, lt=2**32)] = 0  # for its gradients. A group agrees on the sum
-    # These three are 0 unless steps wait for slower members (`swarm/pacing/`). A group agrees on the largest of each.
-    step: Count = 0
-    interval_steps: Annotated[int, Field(ge=0, lt=2**32)] = 0  # until the next round
-    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
-
-    previous_id: int = NO_REFERENCE  # of its reference, if it has the answer since; see `find_holders`
-    asks_to_rebuild: bool = False  # it cannot get its group's reference
-    has_new_grid: bool = False  # all groups have just changed
-    begins_iteration: bool = True  # new members can start with this round of gradients; see `ScriptModels`
-    share: Annotated[float, Field(gt=0, le=1)] = 1.0  # the values of its message, relative to the parameters
-    is_low_rank: bool = False  # each stripe is a direction; see `swarm/codec/tiles.py`
-    side: Annotated[int, Field(ge=0, le=1)] = 0  # the same
-    is_probe: bool = False  # it is as small as possible, to measure the latency; see `BitBudget`
-    allows_low_rank: bool = False  # in the group's next round, which needs all members' consent
-    is_returning: bool = False  # it has caught up, but not averaged since; see `CatchUp.describe`
-    second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
-    worth: Worth = Worth()  # of its model, in a round of weights
-    history: History | None = None  # the same in a round of gradients
-
-    def is_outdated_by(self, best: Worth) -> bool:
-        return not self.is_listening and self.worth.is_outdated_by(best)
-
-    @property
-    def bits_per_parameter(self) -> float:
-        """What the round costs, for each parameter of the whole model."""
-        return self.bits * self.share
-
-    @property
-    def mixed_share(self) -> float:
-        """How much of the model the round mixes."""
-        return mixed_share(self.share, is_low_rank=self.is_low_rank)
-
-    @property
-    def rank(self) -> int | None:
-        return self.num_stripes if self.is_low_rank else None
-
-    @property
-    def is_lasting(self) -> bool:
-        """Whether the group will meet again, and its mean moves the reference."""
-        return self.kind == "lasting"
-
-    @property
-    def keeps_residual(self) -> bool:
-        """Whether the same group meets again, and can then make up for the rounding of this mean."""
-        return self.kind in ("lasting", "gradients")
-
-    @property
-    def is_relative(self) -> bool:
-        """Whether each member gets the mean minus its own part, because the group cannot use a rounded mean."""
-        return self.bits < 32 and not self.keeps_residual
 
 
 class Proposal(NamedTuple):
@@ -399,10 +324,8 @@ def header_to_wire(header: Header) -> bytes:
     digest, progress, local_step, proposal = header.proposal
     assert isinstance(proposal, Proposal)
     assert proposal.plan is not None
-    kind, *numbers, moments, worth, history = proposal.plan
-    counts = *progress, local_step, *proposal.stage, *moments
-    wire += _PROPOSAL.pack(*counts, digest, proposal.generation, *worth, ROUND_KINDS.index(kind), *numbers)
-    return wire if history is None else wire + _HISTORY.pack(*history)
+    wire += _PROPOSAL.pack(*progress, local_step, *proposal.stage, digest, proposal.generation)
+    return wire + plan_to_wire(proposal.plan)
 
 
 def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
@@ -416,25 +339,45 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
         if not rest:
             return Header(group_id, weight, None, sample, step_state), rest
 
-        fields, rest = _PROPOSAL.unpack_from(rest), rest[_PROPOSAL.size :]
-        latest_round, max_step, local_step, round, position, begin, end, digest, generation = fields[:9]
-        worth, kind = Worth._make(fields[9:14]), fields[14]
-        history = None
-        if ROUND_KINDS[kind] == "gradients":
-            history, rest = History._make(_HISTORY.unpack_from(rest)), rest[_HISTORY.size :]
-        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[15:], (begin, end), worth, history))
+        *counts, digest, generation = _PROPOSAL.unpack_from(rest)
+        plan, rest = plan_from_wire(rest[_PROPOSAL.size :])
     except (struct.error, IndexError):
         raise MalformedMessageError("it is no header") from None
-    has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
-    has_fragment &= plan.side < 2
-    has_counts = max(*fields[:7], *worth, plan.step) < 2**53 and BUILT_GENERATION <= generation < 2**53
-    has_counts &= history is None or max(history.trained_ms, history.round) < 2**53
-    has_times = 0 <= plan.interval_s < math.inf and 0 <= plan.step_s < math.inf
-    if not (has_fragment and has_counts and has_times and 0 <= plan.bit_budget <= 32 and 0 < plan.share <= 1):
+    if not (max(counts) < 2**53 and BUILT_GENERATION <= generation < 2**53 and _is_in_range(plan)):
         raise MalformedMessageError("a number is out of range")
+
+    latest_round, max_step, local_step, round, position = counts
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
     return Header(group_id, weight, packet, sample, step_state), rest
+
+
+def plan_to_wire(plan: RoundPlan) -> bytes:
+    (kind, *format, moments), reference_id, is_listening, worth, pace, recovery, (history, *gradients) = plan
+    wire = _PLAN.pack(ROUND_KINDS.index(kind), *format, *moments, reference_id, is_listening, *worth, *pace, *recovery)
+    return wire + _GRADIENT_PLAN.pack(*history or History(), *gradients) if kind == "gradients" else wire
+
+
+def plan_from_wire(wire: memoryview) -> tuple[RoundPlan, memoryview]:
+    """Returns a plan, whose ranges are not checked, and the bytes that follow it."""
+    fields, rest = _PLAN.unpack_from(wire), wire[_PLAN.size :]
+    format = MessageFormat._make((ROUND_KINDS[fields[0]], *fields[1:10], fields[10:12]))
+    records = Worth._make(fields[14:19]), PacePlan._make(fields[19:-4]), RecoveryPlan._make(fields[-4:])
+    if format.kind != "gradients":
+        return RoundPlan(format, fields[12], fields[13], *records), rest
+
+    further = _GRADIENT_PLAN.unpack_from(rest)
+    gradients = GradientPlan(History._make(further[:3]), *further[3:])
+    return RoundPlan(format, fields[12], fields[13], *records, gradients), rest[_GRADIENT_PLAN.size :]
+
+
+def _is_in_range(plan: RoundPlan) -> bool:
+    """Checks what pydantic checks in a packet."""
+    format, pace, history = plan.format, plan.pace, plan.gradients.history or History()
+    has_stripes = format.first_stripe < MAX_FRAGMENTS >= format.num_stripes > 0 and 0 < format.share <= 1
+    has_counts = max(*format.second_moments, *plan.worth, pace.step, history.trained_ms, history.round) < 2**53
+    has_pace = 0 <= pace.bit_budget <= 32 and 0 <= pace.interval_s < math.inf and 0 <= pace.step_s < math.inf
+    return format.bits in BIT_WIDTHS and format.side < 2 and has_stripes and has_counts and has_pace
 
 
 def _validate(form: type[_Form], value: Any) -> _Form:

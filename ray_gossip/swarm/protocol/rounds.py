@@ -32,13 +32,13 @@ from ray_gossip.mixing.schedule import (
 from ray_gossip.swarm.protocol.group_formation import NOBODY, Group, GroupFormation, Missing, short_id
 from ray_gossip.swarm.protocol.members import Member, Slot, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
-from ray_gossip.swarm.protocol.messages import MAX_AXES, Header, Proposal, RoundPlan, Stage
+from ray_gossip.swarm.protocol.messages import MAX_AXES, Header, Proposal, Stage
+from ray_gossip.swarm.protocol.round_plan import RoundKind, RoundPlan
 from ray_gossip.swarm.protocol.slots import assign_slots, claimed_slot, keep_grid
 
 _MAX_SKIPS = 3  # how often a late peer may skip to a later round
 _NEW_GRID_TURNS = 4  # of all axes, within which each new group has surely met
 _MAX_NAMED = 16  # finished members that the causes of a round name
-_BACK_SOON = (Code.OTHER_VIEW, Code.AHEAD, Code.HAS_MET, Code.GAVE_UP)  # causes of an absence
 
 
 class RoundAborted(Exception):
@@ -76,7 +76,7 @@ class Round:
 
     def weight_of(self, samples: float) -> float:
         """Returns this peer's weight in the mean. Exact rounds use 1: later stages lack the weights of whole groups."""
-        return 1.0 if self.plan.kind == "exact" else samples
+        return 1.0 if self.plan.format.kind == "exact" else samples
 
     @property
     def is_early(self) -> bool:
@@ -166,29 +166,6 @@ class Rounds:
         if self._round.aborted is not None:
             raise self._round.aborted
         return self._formation.group if self._formation is not None else None
-
-    def leave_out_other_references(self, formed: Group, holders: Group) -> Causes:
-        """Returns why members of a group that has formed do not average. Raises RoundAborted if this peer does not."""
-        assert self._round is not None
-        if len(holders.members) == len(formed.members):
-            # Members that have only missed this round may share this peer's reference, so it must not drop that yet.
-            is_partial = any(cause.code in _BACK_SOON for cause in self.absent)
-            if (
-                is_partial
-                and self._round.plan.is_lasting
-                and len({each.reference_id for each in formed.plans.values()}) > 1
-            ):
-                raise RoundAborted("alone", *self.absent)
-            return ()
-
-        records = filter(None, (self._membership.record_of(each) for each in formed.plans if each not in holders.plans))
-        causes = tuple(Cause(Code.CATCHING_UP, peer_index=member.peer_index) for member in records)
-        if self._membership.own.peer_id not in holders.members:
-            self._round.holders = holders.members
-            raise RoundAborted("alone", *causes)
-        if len(holders.members) < self._gossip.resolved_min_group_size:
-            raise RoundAborted("alone", *causes)
-        return causes
 
     @property
     def calls(self) -> list[Proposal]:
@@ -315,10 +292,11 @@ class Rounds:
             round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
             return
         if self._gossip.exact_every and self._fits_any_round:  # it may have skipped
-            round.plan = round.plan._replace(kind="exact" if self._gossip.is_exact_round(round.number) else "weights")
+            kind: RoundKind = "exact" if self._gossip.is_exact_round(round.number) else "weights"
+            round.plan = round.plan._replace(format=round.plan.format._replace(kind=kind))
         round.stages, round.num_axes = self._scheduled_groups(round.number)
         if round.number < self._regrouped_in + _NEW_GRID_TURNS * (round.num_axes or 0) * self._gossip.fragments:
-            round.plan = round.plan._replace(has_new_grid=True)
+            round.plan = round.plan._replace(recovery=round.plan.recovery._replace(has_new_grid=True))
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
             self._begin_stage(round)
@@ -336,7 +314,9 @@ class Rounds:
         members = frozenset([member.peer_id for member in expected])
         if has_stood := members in self._standing:
             self._standing.remove(members)
-        is_enough = not absent or (round.plan.kind != "exact" and len(expected) >= self._gossip.resolved_min_group_size)
+        is_enough = not absent or (
+            round.plan.format.kind != "exact" and len(expected) >= self._gossip.resolved_min_group_size
+        )
         round.stands = has_stood and is_enough and not excuse and not round.num_skips
         self._formation = formation = GroupFormation(
             self._membership,
@@ -391,7 +371,8 @@ class Rounds:
             round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
         elif round.num_skips == _MAX_SKIPS or is_in_order or not self._fits_any_round:
             # The news that a peer has caught up needs a moment to spread.
-            returning = [Cause(Code.CATCHING_UP, peer_index=self._membership.own.peer_index)] * round.plan.is_returning
+            own_index = self._membership.own.peer_index
+            returning = [Cause(Code.CATCHING_UP, peer_index=own_index)] * round.plan.recovery.is_returning
             round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)), *returning)
         else:
             round.num_skips += 1

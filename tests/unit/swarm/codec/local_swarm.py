@@ -6,23 +6,26 @@ import torch
 from torch import nn
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.events.causes import Cause
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.mixing.update_samples import SampleExchange
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.fused import FusedCodec
-from ray_gossip.swarm.codec.planning import RoundConditions, agree_on_plan
+from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout, max_message_bytes
 from ray_gossip.swarm.codec.round_memory import count_references
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.codec.slices import MessageSlicer
 from ray_gossip.swarm.gossip.gain_control import GainControl
 from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.round_decision import decide_round
+from ray_gossip.swarm.protocol.round_plan import RecoveryPlan
 
 NUM_STATISTICS = 10
+WITHOUT_DOWNLOADS = RecoveryPlan(asks_to_rebuild=True)  # these peers cannot catch up
 
 
 class LocalPeer:
@@ -97,7 +100,7 @@ class LocalSwarm:
 
         Args:
             failing: these peers send everything, but do not get the whole mean.
-            listening, behind: these peers have that flag in their plans.
+            listening, behind: these peers listen, or have an outdated model.
             meanwhile: is called before the peers apply the results.
         """
         groups = [[each for each in group if each not in absent] for group in self.groups(self.round)]
@@ -131,32 +134,35 @@ class LocalSwarm:
                     pace=self.pace,
                     has_second_moments=steps.has_second_moments(peer.state.parameters),
                 ),
-            )._replace(is_listening=int(name) in listening, is_behind=int(name) in behind)
+            )._replace(
+                is_listening=int(name) in listening,
+                worth=Worth(age=int(int(name) not in behind), max_lag=0),
+                recovery=WITHOUT_DOWNLOADS,
+            )
             peer.codec.encode(peer.state, peer.message)
             peer.slicer = peer.slicer or MessageSlicer(self.gossip, peer.layout, name, peer.answer)
             peer.slicer._own = name  # its index changes if a test removes a peer
         self._compare_updates([*peers.values()])
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), plans)
-        num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
-        agreed, misfit = agree_on_plan(group, num_stripes)
+        num_axes = count_references(self.gossip, len(self.peers))
+        decision = decide_round(group, can_hold=self.peers[0].layout.can_hold)
+        agreed, misfit = decision.plan, decision.obstacle
         if not misfit:
-            slices = {
-                name: peer.slicer.split(peer.message, group, agreed, round=self.round) for name, peer in peers.items()
-            }
+            slices = {name: peer.slicer.split(peer.message, decision, round=self.round) for name, peer in peers.items()}
             all_reduce(slices, {name: weights[int(name)] if weights else 1.0 for name in peers})
             for name, peer in peers.items():
                 assert slices[name].is_finite
                 if len(peers) == len(self.peers):
                     agreed = peer.slicer.name_common_reference(agreed)
                 if int(name) not in failing:
-                    peer.slicer.finish(agreed, num_axes=num_axes)
+                    peer.slicer.finish(agreed.format, num_axes=num_axes)
         return RoundResult(
             round=self.round,
             outcome="alone" if misfit else "averaged",
-            causes=(Cause(misfit),) if misfit else (),
-            allreduce_s=self.uncompressed_steps * agreed.bits_per_parameter / 32,
+            causes=misfit or (),
+            allreduce_s=self.uncompressed_steps * agreed.format.bits_per_parameter / 32,
             plan=agreed,
-            fragment_share=agreed.share,
+            fragment_share=agreed.format.share,
             num_axes=num_axes,
         )
 

@@ -10,6 +10,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import OuterMomentum
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
 from ray_gossip.swarm.codec.planning import COMMON, RoundConditions, RoundPlanner
+from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.joining.averaging_state import split_stored_vector
 from tests.unit.swarm.codec.local_swarm import LocalPeer, LocalSwarm
@@ -67,7 +68,7 @@ class Swarm(LocalSwarm):
 
 def sent(results):
     """Returns the bits and the fragment share of each round, or None if it did not average."""
-    return [(each.plan.bits, each.fragment_share) if each.outcome == "averaged" else None for each in results]
+    return [(each.plan.format.bits, each.fragment_share) if each.outcome == "averaged" else None for each in results]
 
 
 @pytest.mark.thorough
@@ -132,11 +133,11 @@ def test_reported_sketch_and_norm_match_the_applied_update(compression):
     swarm.step()
     peer, before = swarm.peers[0], swarm.values[0]
     (result,) = swarm.run_round()
-    plan = peer.codec.planner.plan
-    norm, change = ChangeMeter(peer.layout).measure(peer.message, plan, peer.answer, result.plan)
-    sketch_before = peer.layout.message(peer.message, plan).summary[1:].clone()
+    format = peer.codec.planner.plan.format
+    norm, change = ChangeMeter(peer.layout).measure(peer.message, format, peer.answer, result.plan.format)
+    sketch_before = peer.layout.message(peer.message, format).summary[1:].clone()
     peer.codec.encode(peer.state, peer.message)
-    moved = (peer.layout.message(peer.message, plan).summary[1:] - sketch_before).numpy()
+    moved = (peer.layout.message(peer.message, format).summary[1:] - sketch_before).numpy()
     assert norm == pytest.approx(float((swarm.values[0] - before).norm()), rel=0.01)
     assert abs(moved - change).max() < 0.3 * abs(change).max()
 
@@ -147,7 +148,7 @@ def test_norm_in_message_is_finite_exactly_if_state_is(tensor, value):
     peer = Swarm(2).peers[0]
     getattr(peer, tensor)[3:6] = value
     peer.codec.encode(peer.state, peer.message)
-    message = peer.layout.message(peer.message, peer.codec.planner.plan)
+    message = peer.layout.message(peer.message, peer.codec.planner.plan.format)
     assert bool(message.summary.isfinite().all()) == bool(np.isfinite(value))
 
 
@@ -334,14 +335,14 @@ def test_auto_compression_matches_bandwidth_without_losing_rounds(uncompressed_s
     swarm = Swarm(4, uncompressed_steps=uncompressed_steps, schedule=schedule, group_size=2)
     results = swarm.train(40)
     assert {result.outcome for result in results} == {"averaged"}
-    assert (results[-1].plan.bits, results[-1].fragment_share) == (bits, share)
+    assert (results[-1].plan.format.bits, results[-1].fragment_share) == (bits, share)
     assert swarm.error_of_mean < 0.6
 
 
 def test_auto_compression_does_not_quantize_tiny_model():
-    planner = RoundPlanner(GossipConfig(), num_stripes=1, num_parameters=1000)
+    planner = RoundPlanner(GossipConfig(), BlockLayout(1000, 1000))
     planner.num_axes = 1
-    assert planner.choose(0, RoundConditions(within_s=1e-6)).bit_budget == 32
+    assert planner.choose(0, RoundConditions(within_s=1e-6)).pace.bit_budget == 32
 
 
 def test_auto_compression_adapts_to_changing_bandwidth():
@@ -349,7 +350,7 @@ def test_auto_compression_adapts_to_changing_bandwidth():
     for swarm.uncompressed_steps in (0.1, 12, 0.1, 6):
         results = swarm.train(15)
         assert {result.outcome for result in results} == {"averaged"}
-        chosen.append(results[-1].plan.bits)
+        chosen.append(results[-1].plan.format.bits)
     assert chosen == [4, 2, 4, 4]
 
 
@@ -366,7 +367,7 @@ def test_death_of_a_member_costs_no_round():
     swarm = Swarm(4, compression="2bit")
     swarm.train(5)
     del swarm.peers[1]
-    assert {(result.outcome, result.plan.bits) for result in swarm.train(3)} == {("averaged", 2)}
+    assert {(result.outcome, result.plan.format.bits) for result in swarm.train(3)} == {("averaged", 2)}
 
 
 @pytest.mark.slow

@@ -12,7 +12,8 @@ from ray_gossip.swarm.codec.gradient_codec import GradientCodec
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.slices import MessageSlicer
 from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_decision import RoundDecision
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 pytestmark = pytest.mark.usefixtures("each_arithmetic")
 NAMES = ("a", "b", "c")
@@ -36,12 +37,12 @@ def make_group(build=lambda: nn.Linear(101, 90)):
 @torch.no_grad()
 def average(members, gradients, bits):
     """Gives each member's `weight` a gradient, runs a round, and returns the mean, which is the same in all."""
-    plan = RoundPlan("gradients", bits, 0, 0, members["a"].layout.num_stripes, bits)
+    plan = RoundPlan(members["a"].layout.whole_format(bits, "gradients"))
     group, slices = Group(b"", NAMES, dict.fromkeys(NAMES, plan)), {}
     for (name, member), gradient in zip(members.items(), gradients, strict=True):
         member.model.weight.grad = None if gradient is None else gradient.clone()
-        member.codec.encode(plan, member.message)
-        slices[name] = member.slicer.split(member.message, group, plan, round=0)
+        member.codec.encode(plan.format, member.message)
+        slices[name] = member.slicer.split(member.message, RoundDecision(group, plan), round=0)
 
     for owner in NAMES:
         others = [name for name in NAMES if name != owner]
@@ -51,8 +52,8 @@ def average(members, gradients, bits):
         assert all(slices[name].store_mean(owner, 0, means[name]) for name in others)
 
     for member in members.values():
-        member.slicer.finish(plan, num_axes=1)
-        member.codec.decode(plan, member.answer)
+        member.slicer.finish(plan.format, num_axes=1)
+        member.codec.decode(plan.format, member.answer)
         member.codec.keep_residual()
         torch.testing.assert_close(
             member.model.weight.grad, members["a"].model.weight.grad, rtol=0, atol=0, equal_nan=True
@@ -129,5 +130,5 @@ def test_residual_does_not_revive_a_pruned_weight(bits):
 def test_message_that_no_mean_has_counted_leaves_no_residual():
     members, gradients = make_group(), torch.randn(3, 90, 101)
     members["a"].model.weight.grad = torch.randn(90, 101)
-    members["a"].codec.encode(RoundPlan("gradients", 4, 0, 0, members["a"].layout.num_stripes, 4), members["a"].message)
+    members["a"].codec.encode(members["a"].layout.whole_format(4, "gradients"), members["a"].message)
     assert average(members, gradients, 4).equal(average(make_group(), gradients, 4))

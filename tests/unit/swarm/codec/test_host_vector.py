@@ -9,7 +9,7 @@ from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
 from ray_gossip.swarm.codec.quantization import BLOCK, quantize
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, RoundPlan
 from tests.unit.swarm.codec.local_swarm import LocalPeer
 
 pytestmark = pytest.mark.usefixtures("each_arithmetic")
@@ -30,8 +30,8 @@ def reference_of(peer):
     return values
 
 
-def apply_answer(peer, reference_id, plan):
-    result = RoundResult(round=0, outcome="averaged", is_fetched=True, plan=plan._replace(reference_id=5))
+def apply_answer(peer, reference_id, format):
+    result = RoundResult(round=0, outcome="averaged", is_fetched=True, plan=RoundPlan(format, reference_id=5))
     peer.codec.apply_missed_round(MissedRound(0, reference_id, result, 0), peer.answer)
 
 
@@ -40,18 +40,18 @@ def test_answer_moves_a_vector_to_the_bits_of_the_codec(peer, bits):
     layout = peer.layout
     last = layout.num_stripes - 1
     for first, count in [(last, max(1, last)), (last // 2, 1), (0, last + 1)]:  # the first wraps around
-        plan = layout.whole_plan(bits)._replace(first_stripe=first, num_stripes=count)
-        quantize(torch.randn(layout.num_rows, count, BLOCK), bits, out=layout.split_message(peer.answer, plan).blocks)
+        format = layout.whole_format(bits)._replace(first_stripe=first, num_stripes=count)
+        quantize(torch.randn(layout.num_rows, count, BLOCK), bits, out=layout.split_message(peer.answer, format).blocks)
         before = reference_of(peer)
-        apply_answer(peer, peer.references[0].id, plan)
+        apply_answer(peer, peer.references[0].id, format)
         after = reference_of(peer)
         assert not torch.equal(before, after)
-        add_answer(layout, before, BasisSource(), plan, peer.answer)
+        add_answer(layout, before, BasisSource(), format, peer.answer)
         assert torch.equal(before.view(torch.int32), after.view(torch.int32))
 
 
 def test_downloaded_reference_reaches_the_codec_with_all_its_bits(peer):
-    layout, plan, values = peer.layout, peer.layout.whole_plan(32), 3 * reference_of(peer)
-    write_blocks(layout, values, 32, out=layout.split_message(peer.answer, plan).blocks)
-    apply_answer(peer, NO_REFERENCE, plan)
+    layout, format, values = peer.layout, peer.layout.whole_format(32), 3 * reference_of(peer)
+    write_blocks(layout, values, 32, out=layout.split_message(peer.answer, format).blocks)
+    apply_answer(peer, NO_REFERENCE, format)
     assert torch.equal(reference_of(peer).view(torch.int32), values.view(torch.int32))

@@ -27,7 +27,7 @@ from ray_gossip.swarm.codec.quantization import (
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.codec.slice_mean import MeanTask, average
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 from tests.unit.swarm.codec.conftest import without_kernels
 from tests.unit.swarm.codec.test_quantization import quantized
 
@@ -56,15 +56,15 @@ class Peer:
         self.state.read_state(values)
         return values
 
-    def encode(self, plan):
+    def encode(self, format):
         self.codec.planner.choose(0, RoundConditions())
-        self.codec.planner.plan = plan
+        self.codec.planner.plan = RoundPlan(format, reference_id=1)
         self.codec.encode(self.state, self.memory)
-        return self.layout.message(self.memory, plan)
+        return self.layout.message(self.memory, format)
 
     def apply(self, answer, agreed):
         """Returns the bits of the new reference."""
-        self.codec.end_round(RoundResult(round=0, outcome="averaged", plan=agreed), self.state, answer)
+        self.codec.end_round(RoundResult(round=0, outcome="averaged", plan=RoundPlan(agreed, 1)), self.state, answer)
         return self.codec.planner.references[0].values.view(torch.int32)
 
 
@@ -78,27 +78,23 @@ class RecordedOperations(TorchDispatchMode):
         return operation(*args, **kwargs or {})
 
 
-def whole_plan(layout, bits=4):
-    return RoundPlan("lasting", bits, 1, 0, layout.num_stripes, 4.0)
-
-
-def draw_plans(draw, layout):
-    """Returns a member's plan and its group's, which may have fewer bits and a smaller fragment."""
-    agreed, plan = (whole_plan(layout, bits) for bits in sorted(draw.choices([2, 4, *BIT_WIDTHS], k=2)))
+def draw_formats(draw, layout):
+    """Returns a member's format and its group's, which may have fewer bits and a smaller fragment."""
+    agreed, format = (layout.whole_format(bits) for bits in sorted(draw.choices([2, 4, *BIT_WIDTHS], k=2)))
     if layout.num_stripes == 1 or draw.random() < 0.5:
-        return plan, agreed
+        return format, agreed
     first = draw.randrange(layout.num_stripes)
     counts = sorted(draw.choices(range(1, layout.num_stripes + 1), k=2), reverse=True)
     return [
         each._replace(first_stripe=first if count < layout.num_stripes else 0, num_stripes=count)
-        for each, count in zip((plan, agreed), counts, strict=True)
+        for each, count in zip((format, agreed), counts, strict=True)
     ]
 
 
-def random_message(layout, plan):
-    memory = torch.zeros(layout.message_bytes(plan), dtype=torch.uint8)
-    message = layout.message(memory, plan)
-    message.blocks.copy_(quantized(torch.randn(layout.num_rows, plan.num_stripes, BLOCK), plan.bits))
+def random_message(layout, format):
+    memory = torch.zeros(layout.message_bytes(format), dtype=torch.uint8)
+    message = layout.message(memory, format)
+    message.blocks.copy_(quantized(torch.randn(layout.num_rows, format.num_stripes, BLOCK), format.bits))
     message.others.normal_()
     message.second_moments.uniform_()
     return memory
@@ -128,9 +124,9 @@ def test_fused_peer_sends_and_applies_what_torch_peer_does(draw):
     for _ in range(3):
         span = draw.randrange(sum(sizes))
         moments = span, min(sum(sizes), span + sum(sizes) // 20)
-        plan, agreed = (each._replace(second_moments=moments) for each in draw_plans(draw, plain.layout))
-        found, expected = fused.encode(plan), plain.encode(plan)
-        assert_same_but_for_ties(found.blocks, expected.blocks, plan.bits)
+        format, agreed = (each._replace(second_moments=moments) for each in draw_formats(draw, plain.layout))
+        found, expected = fused.encode(format), plain.encode(format)
+        assert_same_but_for_ties(found.blocks, expected.blocks, format.bits)
         torch.testing.assert_close(found.summary, expected.summary, rtol=1e-4, atol=1e-3)
         torch.testing.assert_close((found.others, found.second_moments), (expected.others, expected.second_moments))
 
@@ -143,11 +139,13 @@ def test_fused_peer_sends_and_applies_what_torch_peer_does(draw):
 
 def test_usual_round_runs_no_operation_of_torch():
     peer = Peer(FusedCodec, [100, 1000])
-    plan = whole_plan(peer.layout)
-    peer.encode(plan)
+    format = peer.layout.whole_format(4)
+    peer.encode(format)
     with RecordedOperations() as recorded:
-        peer.encode(plan)
-        peer.codec.end_round(RoundResult(round=0, outcome="averaged", plan=plan), peer.state, peer.memory)
+        peer.encode(format)
+        peer.codec.end_round(
+            RoundResult(round=0, outcome="averaged", plan=RoundPlan(format, 1)), peer.state, peer.memory
+        )
     assert recorded.operations == []
 
 
@@ -157,27 +155,27 @@ def test_usual_round_runs_no_operation_of_torch():
 def test_summary_is_finite_exactly_if_state_is_also_outside_the_fragment(name, value, is_sampled):
     peer = Peer(FusedCodec, [12_800, 3])
     getattr(peer.model, name).data[-2:] = value
-    message = peer.encode(whole_plan(peer.layout)._replace(num_stripes=1, is_sampled=is_sampled))
+    message = peer.encode(peer.layout.whole_format(4)._replace(num_stripes=1, is_sampled=is_sampled))
     assert message.summary[0].isfinite() == np.isfinite(value)
 
 
 def test_round_writes_to_tensors_that_were_replaced_during_it():
     peer = Peer(FusedCodec, [1000])
-    plan = whole_plan(peer.layout)._replace(second_moments=(0, 50))
-    peer.encode(plan)
+    format = peer.layout.whole_format(4)._replace(second_moments=(0, 50))
+    peer.encode(format)
     parameter, state = peer.model[0], peer.optimizer.state[peer.model[0]]
     old = parameter.data, state["exp_avg_sq"]
     before = [each.clone() for each in old]
     parameter.data, state["exp_avg_sq"] = (each.clone() for each in old)
-    peer.apply(random_message(peer.layout, plan), plan)
+    peer.apply(random_message(peer.layout, format), format)
     assert all(map(torch.equal, old, before))
     assert not any(map(torch.equal, (parameter, state["exp_avg_sq"]), before))
 
 
 def test_fused_mean_of_blocks_equals_that_of_torch(draw):
     layout, count, num_rows = BlockLayout(30_000, 30_000), draw.randint(1, 6), draw.randint(20, 40)
-    plan, agreed = draw_plans(draw, layout)
-    shape, part_bits = (num_rows, agreed.num_stripes), draw.choices([plan.bits, agreed.bits], k=count)
+    format, agreed = draw_formats(draw, layout)
+    shape, part_bits = (num_rows, agreed.num_stripes), draw.choices([format.bits, agreed.bits], k=count)
     trains = torch.rand(*shape, 1) < 0.9
     parts = [as_received(quantized((torch.randn(*shape, BLOCK) + 0.5) * trains, bits)) for bits in part_bits]
     task = MeanTask(
@@ -229,14 +227,17 @@ def test_part_that_is_not_finite_gives_answer_that_is_not_finite(bits, last_word
 def test_fused_measurement_of_change_equals_that_of_torch(draw):
     size = draw.choice([100, 20_000, 140_000])
     layout = BlockLayout(size, size)
-    plan, agreed = draw_plans(draw, layout)
-    plan = plan._replace(is_sampled=draw.random() < 0.7)
+    format, agreed = draw_formats(draw, layout)
+    format = format._replace(is_sampled=draw.random() < 0.7)
     agreed = agreed._replace(kind=draw.choice(["lasting", "lasting", "common"]))
-    meter, arguments = ChangeMeter(layout), (random_message(layout, plan), plan, random_message(layout, agreed), agreed)
+    meter, arguments = (
+        ChangeMeter(layout),
+        (random_message(layout, format), format, random_message(layout, agreed), agreed),
+    )
     found = meter.measure(*arguments)
     with without_kernels():
         expected = meter.measure(*arguments)
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-3)
-    assert (found.sketch is not None) == plan.is_sampled
+    assert (found.sketch is not None) == format.is_sampled
     variance = 1 if agreed.is_relative else 2
     assert found.norm == pytest.approx((variance * layout.num_rows * agreed.num_stripes * BLOCK) ** 0.5, rel=0.25)

@@ -75,7 +75,7 @@ def test_rounds_keep_the_mean(settings):
         step(swarm, lambda parameter: 1 + torch.randn_like(parameter))
         before = swarm.values.mean(0)
         results = swarm.run_round(listening=[3] * (number % 3 == 0))
-        assert {each.plan.rank for each in results} == {4}
+        assert {each.plan.format.rank for each in results} == {4}
         by_rounds += swarm.values.mean(0) - before
 
     assert by_rounds.norm() < 0.04 * (swarm.values.mean(0) - start).norm()
@@ -149,10 +149,10 @@ def test_statistics_that_would_fill_the_message_take_turns():
 def test_value_that_is_not_finite_stops_its_message(index, value):
     peer = make_swarm().peers[0]
     peer.state.parameters[index].data.view(-1)[-1] = value
-    plan = peer.codec.planner.choose(0, RoundConditions(is_sampled=False))
+    format = peer.codec.planner.choose(0, RoundConditions(is_sampled=False)).format
     peer.codec.encode(peer.state, peer.message)
-    assert plan.is_low_rank
-    assert peer.layout.message(peer.message, plan).summary[0].isnan()
+    assert format.is_low_rank
+    assert peer.layout.message(peer.message, format).summary[0].isnan()
 
 
 def test_any_bytes_give_an_orthonormal_basis():
@@ -186,7 +186,7 @@ def test_senders_of_any_rank_and_listeners_and_the_host_get_one_reference():
     for _ in range(10):
         step(swarm)
         (result,) = swarm.run_round(listening=[2])
-        basis = add_answer(first.layout, on_host, BasisSource.unpack(basis.pack()), result.plan, first.answer)
+        basis = add_answer(first.layout, on_host, BasisSource.unpack(basis.pack()), result.plan.format, first.answer)
     assert all(torch.equal(reference_of(peer), on_host) for peer in swarm.peers)
 
 
@@ -203,7 +203,7 @@ def test_reference_depends_neither_on_the_order_of_sums_nor_on_tf32(monkeypatch)
         (result,) = train(swarm, 1)
         with monkeypatch.context() as patch:
             patch.setattr(torch, "bmm", multiply_otherwise)
-            basis = add_answer(first.layout, on_host, basis, result.plan, first.answer)
+            basis = add_answer(first.layout, on_host, basis, result.plan.format, first.answer)
     assert torch.equal(reference_of(first), on_host)
 
 
@@ -238,17 +238,17 @@ def test_members_whose_products_differ_stay_together(num_rounds, monkeypatch):
 )
 def test_default_uses_low_rank_where_two_bits_do_not_fit(settings, is_low_rank):
     swarm = make_swarm(4, **{"shapes": [(256, 512)], "uncompressed_steps": SLOW_LINK} | settings)
-    plan = train(swarm, 60 if "is_shared" in settings else 24)[0].plan
-    assert plan.is_low_rank == is_low_rank
+    format = train(swarm, 60 if "is_shared" in settings else 24)[0].plan.format
+    assert format.is_low_rank == is_low_rank
     if is_low_rank:
-        assert plan.bits_per_parameter == pytest.approx(0.9 * 32 / SLOW_LINK, rel=0.1)
+        assert format.bits_per_parameter == pytest.approx(0.9 * 32 / SLOW_LINK, rel=0.1)
 
 
 def test_probe_keeps_the_basis():
     swarm = make_swarm(2, [(256, 512)], uncompressed_steps=SLOW_LINK)
     train(swarm, 33)
     basis = swarm.peers[0].references[0].basis
-    assert train(swarm, 1)[0].plan.rank == 1
+    assert train(swarm, 1)[0].plan.format.rank == 1
     assert swarm.peers[0].references[0].basis is basis
 
 
@@ -258,7 +258,7 @@ def test_member_that_expects_fragments_costs_one_round_and_no_reference():
     swarm.peers[0].codec.planner._uses_low_rank.clear()
     assert cause_codes(train(swarm, 1)[0].causes) == {Code.OTHER_LAYOUT}
     (result,) = train(swarm, 1)
-    assert (result.outcome, result.plan.is_low_rank) == ("averaged", True)
+    assert (result.outcome, result.plan.format.is_low_rank) == ("averaged", True)
 
 
 @pytest.mark.parametrize("value", [True, -1, 1001, 2.5, "many", None])

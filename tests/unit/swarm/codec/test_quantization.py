@@ -4,8 +4,7 @@ import pytest
 import torch
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
-from ray_gossip.mixing.bit_budget import BIT_WIDTHS
-from ray_gossip.swarm.codec.planning import MOMENT_PARTS
+from ray_gossip.mixing.bit_budget import BIT_WIDTHS, MOMENT_PARTS
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
     BlockLayout,
@@ -16,7 +15,6 @@ from ray_gossip.swarm.codec.quantization import (
     max_message_bytes,
     quantize,
 )
-from ray_gossip.swarm.protocol.messages import RoundPlan
 
 
 def quantized(values, bits):
@@ -104,9 +102,7 @@ def test_largest_message_fits_into_the_shared_memory(num_parameters):
     layout, fragmented = (BlockLayout(num_parameters + 10, num_parameters, each) for each in (1, MAX_FRAGMENTS))
     assert num_parameters <= layout.num_rows * layout.row_size <= max(1.02 * num_parameters, num_parameters + BLOCK)
     for each in (layout, fragmented):
-        whole = RoundPlan(
-            32, 0, 0, each.num_stripes, 0.0, False, second_moments=(0, -(-num_parameters // MOMENT_PARTS))
-        )
+        whole = each.whole_format(32)._replace(second_moments=(0, -(-num_parameters // MOMENT_PARTS)))
         assert each.message_bytes(whole) <= max_message_bytes(each.size)
 
 

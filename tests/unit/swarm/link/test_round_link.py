@@ -7,10 +7,9 @@ import pytest
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.link.round_link import PendingRound, RoundLink, RoundRequest
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from tests.unit.members import LASTING_PLAN
 
-PLAN = RoundPlan("lasting", 4, 7, 0, 1, 4.0)
-RESULT = RoundResult(round=9, outcome="averaged", group=(0, 1), num_axes=1, plan=PLAN)
+RESULT = RoundResult(round=9, outcome="averaged", group=(0, 1), num_axes=1, plan=LASTING_PLAN)
 
 
 @pytest.fixture
@@ -19,7 +18,7 @@ def link():
 
 
 def start(link, round):
-    pending = PendingRound(link, RoundRequest(PLAN, round, 5, 1.0, 2.0, 3.0), on_view=print)
+    pending = PendingRound(link, RoundRequest(LASTING_PLAN, round, 5, 1.0, 2.0, 3.0), on_view=print)
     pending.send()
     assert link.take_request() == pending.request
     return pending

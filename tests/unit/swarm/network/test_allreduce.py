@@ -20,7 +20,9 @@ from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
 from ray_gossip.swarm.network.channel import Channel, MessageKind
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, AbortMessage, Header, RoundPlan, header_to_wire, to_wire
+from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, AbortMessage, Header, header_to_wire, to_wire
+from ray_gossip.swarm.protocol.round_decision import RoundDecision
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 CAP_S, SOON_S = 60.0, 5.0
 GROUP_ID = b"g" * GROUP_ID_BYTES
@@ -260,23 +262,23 @@ def test_member_unreachable_from_one_peer_is_blamed_by_all():
 @pytest.mark.parametrize(("num_floats", "pieces_by_chunk"), [(1001, [3, 1]), (400_000, [1] * 5)])
 def test_statistics_and_second_moments_travel_in_the_first_chunk_if_short(num_floats, pieces_by_chunk):
     names, layout = (FIRST, SECOND, THIRD), BlockLayout(3_000_000 + num_floats, 3_000_000)
-    plan = RoundPlan("lasting", 4, 1, 0, layout.num_stripes, 4.0, second_moments=(0, num_floats))
-    members = Group(GROUP_ID, names, dict.fromkeys(names, plan))
+    plan = RoundPlan(layout.whole_format(4)._replace(second_moments=(0, num_floats)))
+    decision = RoundDecision(Group(GROUP_ID, names, dict.fromkeys(names, plan)), plan)
 
     def slice_message(name):
-        sent, answer = (torch.zeros(layout.message_bytes(plan), dtype=torch.uint8) for _ in range(2))
-        message, value = layout.message(sent, plan), 1.0 + names.index(name)
+        sent, answer = (torch.zeros(layout.message_bytes(plan.format), dtype=torch.uint8) for _ in range(2))
+        message, value = layout.message(sent, plan.format), 1.0 + names.index(name)
         message.others.fill_(value)
         message.second_moments.fill_(10 * value)
         quantize(torch.full((*message.blocks.shape[:2], 64), -value), 4, out=message.blocks)
-        return MessageSlicer(GossipConfig(), layout, name, answer).split(sent, members, plan, round=0), answer
+        return MessageSlicer(GossipConfig(), layout, name, answer).split(sent, decision, round=0), answer
 
     with group(dict.fromkeys(names), make_slices=slice_message) as allreduces:
         run(allreduces.values())
     for each in allreduces.values():
         assert each.is_complete
         assert [len(chunk) for chunk in each.slices.chunks[FIRST]] == pieces_by_chunk
-        mean = layout.message(torch.from_numpy(each.mean), plan)
+        mean = layout.message(torch.from_numpy(each.mean), plan.format)
         assert (mean.others.unique().tolist(), mean.second_moments.unique().tolist()) == ([2.0], [20.0])
         assert dequantize(mean.blocks, 4).unique().tolist() == [pytest.approx(-2.0, rel=0.15)]
 

@@ -10,9 +10,11 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.network.listening import Listener, TrainerTimes
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, Proposal, RoundPlan, Stage
+from ray_gossip.swarm.protocol.messages import Proposal, Stage
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, PacePlan, RoundPlan
 
-LAYOUT, PLAN = BlockLayout(1000, 1000), RoundPlan("lasting", 4, 7, 0, 1, 4.0, interval_s=1.0)
+LAYOUT = BlockLayout(1000, 1000)
+PLAN = RoundPlan(LAYOUT.whole_format(4), reference_id=7, pace=PacePlan(interval_s=1.0))
 PAUSED = TrainerTimes(100.0, 1.0, 1.0, False)
 
 
@@ -43,7 +45,7 @@ def test_peer_listens_to_rounds_in_their_order():
 
 
 def test_later_rounds_leave_the_means_alone_that_the_trainer_has_yet_to_apply():
-    num_bytes = LAYOUT.message_bytes(PLAN)
+    num_bytes = LAYOUT.message_bytes(PLAN.format)
     memory = torch.zeros(8 * num_bytes, dtype=torch.uint8)
     listener, taken, round = Listener(GossipConfig(), LAYOUT, len(memory)), [], 0
     for _ in range(4):
@@ -65,7 +67,7 @@ def test_axis_that_a_slow_peer_keeps_missing_waits_for_its_step_and_the_fastest_
     listener.record_own_round((1, 2), averaged(99))
     for round in range(100, 124, 2):
         listener.record_own_round((1, 2), averaged(round))
-        calls = [Proposal(Stage(round + 1), plan=plan) for plan in (PLAN._replace(interval_s=9.0), PLAN)]
+        calls = [Proposal(Stage(round + 1), plan=plan) for plan in (PLAN._replace(pace=PacePlan(interval_s=9.0)), PLAN)]
         waits_s.append(listener.choose_round(calls, TrainerTimes(1.0, 9.0, 9.0, True)))
     assert waits_s == pytest.approx([0.3] * 3 + [1.3] * 8 + [9.3], abs=0.01)
     assert choose(PAUSED).wait_s == 64

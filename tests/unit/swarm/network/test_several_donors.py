@@ -26,7 +26,7 @@ class Rounds:
         for round in range(4):
             previous_id = peer.references[0].id
             plan = swarm.train(1)[0].plan
-            content = peer.answer[: self.layout.message_bytes(plan)].numpy().copy()
+            content = peer.answer[: self.layout.message_bytes(plan.format)].numpy().copy()
             self.answers.append((AnswerInfo(previous_id, round, plan), content))
 
             state, origin = peer.read(), ModelOrigin(Worth(age=round), plan.reference_id, round)

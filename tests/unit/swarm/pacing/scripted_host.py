@@ -6,11 +6,13 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.planning import Reference, RoundPlanner
+from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.host import CpuUsage, Wait, Work
 from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.swarm.protocol.group_formation import NOBODY, Lateness, Missing
 from ray_gossip.swarm.protocol.members import Member, MembershipView
+from tests.unit.members import change_plan
 
 STEP_S = 0.1
 
@@ -41,7 +43,7 @@ class ScriptedHost:
 
         self.notifier = Notifier(self.notices.append)
         config = GossipConfig(**gossip)
-        self.planner = RoundPlanner(config, num_stripes=2, num_parameters=10**6)
+        self.planner = RoundPlanner(config, BlockLayout(10**6, 10**6))
         self.planner.num_axes, self.planner.references = 1, {0: Reference(1)}
         self.pacer = Pacer(config, self, self.planner)
         self.pacer.set_share(share, is_starting=not is_late)
@@ -85,7 +87,7 @@ class ScriptedHost:
         self.delays.append(self.local_step - self.begun[-1])
         usual = {"round": self.pacer.round.number, "outcome": "averaged", "group": (0, 1)}
         usual |= {"matchmaking_s": self.late_s, "allreduce_s": self.allreduce_s}
-        result = RoundResult(**usual | {"plan": self.plan._replace(**self.agreed)} | self.result)
+        result = RoundResult(**usual | {"plan": change_plan(self.plan, **self.agreed)} | self.result)
         self.result = {}
         self.pacer.timer.record_round_work(0.0)
         self.pacer.end_round(result, self.local_step)

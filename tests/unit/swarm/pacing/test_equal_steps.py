@@ -282,7 +282,7 @@ def test_steps_that_a_peer_lacks_at_a_collective_count_as_taken():
     ask(host, 1, 10, 3)
     host.called_round, host.agreed = 1, {"step": 15}
     host.train(6)
-    assert (host.begun, host.plan.step) == ([5, 8, 13], 20)
+    assert (host.begun, host.plan.pace.step) == ([5, 8, 13], 20)
 
 
 def test_loader_releases_the_others_only_if_both_sides_have_waited():

@@ -5,13 +5,10 @@ import pytest
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.mixing.worth import Worth
-from ray_gossip.swarm.codec.planning import weigh_by_worth
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.lag import LagTracker
-from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.members import MembershipView
-from ray_gossip.swarm.protocol.messages import RoundPlan
-from tests.unit.members import member
+from tests.unit.members import LASTING_PLAN, WEIGHTS_PLAN, change_plan, member
 
 
 def new_tracker():
@@ -20,7 +17,7 @@ def new_tracker():
 
 def age_after(met_at, num_later_steps, *, interval=1, has_shared_work=False, is_guest=False):
     """Returns the age of a peer that has got a mean with 400 steps at its local step `met_at`."""
-    tracker, plan = new_tracker(), RoundPlan("weights", 32, -1, 0, 1, 32.0, worth=Worth(age=400))
+    tracker, plan = new_tracker(), WEIGHTS_PLAN._replace(worth=Worth(age=400))
     result = RoundResult(round=9, outcome="averaged", plan=plan)
     tracker.record_round(result, local_step=met_at, interval_steps=interval)
     local_step = met_at + num_later_steps
@@ -46,12 +43,9 @@ def test_model_is_outdated_if_it_has_missed_much_training(own, latest, is_outdat
     assert not latest.is_outdated_by(own)
 
 
-PLAN = RoundPlan("lasting", 4, 1, 0, 2, 4.0)
-
-
 def record(tracker, *, round=100, interval=1, is_behind=False, outcome="averaged", age=100, **fields):
     """Records a round at local step 100."""
-    plan = PLAN._replace(worth=Worth(age=age), **fields)
+    plan = change_plan(LASTING_PLAN, worth=Worth(age=age), **fields)
     result = RoundResult(round=round, outcome=outcome, plan=plan, is_behind=is_behind)
     tracker.record_round(result, local_step=100, interval_steps=interval)
 
@@ -171,20 +165,9 @@ def test_outdated_peer_reports_its_training_since_it_lost_the_others():
     assert [(each.code, each.dropped_s) for each in training.notifier.take()] == [("missed_rounds", 7.0)]
 
 
-def test_group_weighs_each_member_by_its_own_limit():
-    plans = {
-        "latest": PLAN._replace(worth=Worth(age=164, max_lag=0)),
-        "at its limit": PLAN._replace(worth=Worth(age=100, max_lag=64)),
-        "outdated": PLAN._replace(worth=Worth(age=100, max_lag=63)),
-    }
-    weighed = weigh_by_worth(Group(b"", tuple(plans), plans))
-    assert [plan.is_behind for plan in weighed.plans.values()] == [False, False, True]
-    assert weigh_by_worth(Group(b"", ("A",))) == Group(b"", ("A",))
-
-
 @pytest.mark.parametrize("is_low_rank", [False, True])
 def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
-    tracker, plan = new_tracker(), PLAN._replace(worth=Worth(age=140), is_low_rank=is_low_rank)
+    tracker, plan = new_tracker(), change_plan(LASTING_PLAN, worth=Worth(age=140), is_low_rank=is_low_rank)
     tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
     assert not tracker.is_outdated(100)  # it is only slow
 
@@ -195,6 +178,8 @@ def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
 
 def test_steps_during_a_wait_for_the_group_count_once():
     tracker = new_tracker()
-    result = RoundResult(round=100, outcome="averaged", plan=PLAN._replace(worth=Worth(age=140)))  # 40 steps later
+    result = RoundResult(
+        round=100, outcome="averaged", plan=change_plan(LASTING_PLAN, worth=Worth(age=140))
+    )  # 40 steps later
     tracker.record_round(result, local_step=100, interval_steps=1, waiting_steps=40)
     assert tracker.age(141) == 141

@@ -49,7 +49,7 @@ def test_group_gives_a_slower_peer_the_time_for_its_own_delay():
     host = ScriptedHost(steps=20, delay=10)
     host.agreed = {"step_s": 1.0}
     host.train(30)
-    assert (host.plan.step_s, host.pacer.timer.groupmate_wait_s) == (STEP_S, 5 + 11)
+    assert (host.plan.pace.step_s, host.pacer.timer.groupmate_wait_s) == (STEP_S, 5 + 11)
 
 
 def test_paused_groupmate_makes_the_mean_late_with_a_notice():

@@ -3,13 +3,15 @@
 import pytest
 
 from ray_gossip.swarm.protocol.answer_log import FEW_ANSWERS, AnswerLog
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo, RoundPlan
+from ray_gossip.swarm.protocol.messages import AnswerInfo
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
+from tests.unit.members import LASTING_PLAN
 
 
 def add(log, rounds, members, *, axis=0):
     """Adds answers of one byte. That of round n leads from the reference n to n + 1."""
     for round in rounds:
-        log.add(axis, AnswerInfo(round, round, RoundPlan("lasting", 4, round + 1, 0, 1, 4.0)), b"x", members=members)
+        log.add(axis, AnswerInfo(round, round, LASTING_PLAN._replace(reference_id=round + 1)), b"x", members=members)
 
 
 def rounds_since(log, reference_id):

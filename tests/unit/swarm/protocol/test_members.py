@@ -4,8 +4,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.swarm.codec.planning import agree_on_plan
-from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.members import MembershipView, Roster, SwarmProgress
 from ray_gossip.swarm.protocol.messages import Packet, Records
 from ray_gossip.swarm.protocol.rounds import Round
@@ -86,12 +84,3 @@ def test_swarm_leaves_the_longest_interval_that_a_member_needs():
     assert view.num_training_by_node == {"": 3}
     assert view.training_in_round(-1) == members
     assert len(MembershipView((*members, finished._replace(status="left", last_round=4))).training_in_round(4)) == 4
-
-
-def test_group_agrees_on_the_latest_step_and_the_longest_interval():
-    plans = {
-        "A": WEIGHTS_PLAN._replace(step=7, interval_steps=1, step_s=0.3, interval_s=0.3),
-        "B": WEIGHTS_PLAN._replace(step=5, interval_steps=4, step_s=0.1, interval_s=0.4),
-    }
-    agreed, _ = agree_on_plan(Group(b"", ("A", "B"), plans), 1)
-    assert (agreed.step, agreed.interval_steps, agreed.step_s, agreed.interval_s) == (7, 4, 0.3, 0.3)

@@ -47,7 +47,6 @@ from ray_gossip.swarm.protocol.messages import (
     Ping,
     Proposal,
     Records,
-    RoundPlan,
     Stage,
     SyncRequest,
     TensorInfo,
@@ -60,7 +59,8 @@ from ray_gossip.swarm.protocol.messages import (
     to_wire,
     unpack_untrusted,
 )
-from tests.unit.members import joined_peer, member
+from ray_gossip.swarm.protocol.round_plan import MessageFormat, PacePlan, RecoveryPlan, RoundPlan
+from tests.unit.members import change_plan, joined_peer, member
 from tests.unit.swarm.network.local_donors import ScriptedStub, download
 
 PROTOCOL = SwarmSettings.protocol
@@ -69,7 +69,11 @@ MEMBER = Member(
     PartialMean(1, 16, 2**55), True,
 )  # fmt: skip
 PROPOSAL = Proposal(
-    Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), True, RoundPlan("lasting", 2, 2**55, 3, 4, 0.5)
+    Stage(7, 1),
+    (1, 2**32 - 1),
+    (Cause(Code.BUSY, "5", 2),),
+    True,
+    RoundPlan(MessageFormat("lasting", 2, 9, 4, 3), 2**55),
 )
 OF_PACKETS = [
     Records((MEMBER, Member("C", 0)), True),
@@ -147,12 +151,19 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
 
 
 HEADER_PLAN = RoundPlan(
-    "lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, 5, True, True, False, share=0.25
-)._replace(is_low_rank=True, side=1, allows_low_rank=True, second_moments=(7, 9), worth=Worth(900, 40, 300, 20, 64))
+    MessageFormat("lasting", 4, 70, 5, 3, 0.25, True, 1, False, True, (7, 9)),
+    reference_id=-1,
+    is_listening=True,
+    worth=Worth(900, 40, 300, 20, 64),
+    pace=PacePlan(0.5, True, 0.25, 30, 2, 0.125),
+    recovery=RecoveryPlan(5, True, False, True),
+)
 HEADER = Header(
     bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)), b"sample"
 )
-GRADIENTS_PROPOSAL = Proposal(Stage(7), plan=HEADER_PLAN._replace(kind="gradients", history=HISTORY))
+GRADIENTS_PROPOSAL = Proposal(
+    Stage(7), plan=change_plan(HEADER_PLAN, kind="gradients", history=HISTORY, trained_ms=40, is_behind=True)
+)
 GRADIENTS_HEADER = HEADER._replace(proposal=HEADER.proposal._replace(message=GRADIENTS_PROPOSAL), step_state=b"state")
 each_header = pytest.mark.parametrize("valid", [HEADER, GRADIENTS_HEADER], ids=["weights", "gradients"])
 

@@ -30,9 +30,9 @@ def train(swarm, num_rounds, *, disagreement=0.0):
         reports = []
         for group, result in zip(swarm.groups(round), swarm.run_round(), strict=True):
             for index, peer in ((index, swarm.peers[index]) for index in group):
-                plan = peer.codec.planner.plan
-                before = peer.layout.message(peer.message, plan).summary[1:].double().numpy()
-                _, change = ChangeMeter(peer.layout).measure(peer.message, plan, peer.answer, result.plan)
+                sent = peer.codec.planner.plan.format
+                before = peer.layout.message(peer.message, sent).summary[1:].double().numpy()
+                _, change = ChangeMeter(peer.layout).measure(peer.message, sent, peer.answer, result.plan.format)
                 sketches = {"before": tuple(before.tolist()), "after": tuple((before + change).tolist())}
                 fields = {"group": tuple(group), "fragment_share": result.fragment_share}
                 reports.append(replace(report(index, round, **sketches), **fields))
