@@ -14,7 +14,6 @@ ENOUGH_BITS = 4  # for each value of an update: with a plain mean, more learn no
 MAX_STRIPES = 32  # the smallest fragment that a budget chooses is one stripe
 MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 LOW_RANK_BITS = 4  # for each coefficient
-MAX_LOW_RANK_BUDGET = 1.25  # bits for each parameter. Above it, a fragment holds most of the model for less work
 STEP_SHARE = 0.9  # of a local step, for the all-reduce; the rest is for forming the group
 
 _RECENT_ROUNDS = 9

@@ -221,8 +221,10 @@ def _simulate_rounds(
     compression: tuple[int, float] | None = None,
 ) -> _Round:
     """Returns the round on which the planner of a real peer settles, if each takes its predicted time."""
-    from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner  # loads torch
+    from ray_gossip.swarm.codec.layouts import LAYOUTS  # loads torch
+    from ray_gossip.swarm.codec.planning import COMMON, RoundConditions, RoundPlanner
     from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes
+    from ray_gossip.swarm.codec.reference import Reference
     from ray_gossip.swarm.codec.round_result import RoundResult
 
     size = math.ceil(conditions.state_bytes / 4)
@@ -230,7 +232,7 @@ def _simulate_rounds(
     shapes = conditions.tensor_shapes or _assume_shapes(num_parameters)
     layout = BlockLayout(size, num_parameters, gossip.fragments, tensor_shapes=shapes)
     without_exact = gossip.model_copy(update={"exact_every": 0})
-    planner = RoundPlanner(without_exact, layout)
+    planner = RoundPlanner(without_exact, layout, LAYOUTS)
     planner.num_axes = count_references(gossip, conditions.num_peers)
     axes = [COMMON] if planner.needs_common_reference else range(planner.num_axes)
     planner.references = {axis: Reference(0) for axis in axes}
@@ -240,7 +242,7 @@ def _simulate_rounds(
     for number in range(_SETTLING_TURNS * num_groups):
         within_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, share, conditions) / 2)
         known = RoundConditions(
-            within_s=within_s, pace=pace, has_second_moments=conditions.has_adam, allows_low_rank=allows_low_rank
+            within_s=within_s, pace=pace, has_second_moments=conditions.has_adam, needs_stripes=not allows_low_rank
         )
         plan = planner.choose(number, known)
         format, rank = plan.format, plan.format.rank or 0

@@ -17,8 +17,9 @@ from ray_gossip.state.training_state import MIN_SECOND_MOMENT, TrainingState
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import PIECE
-from ray_gossip.swarm.codec.planning import Reference
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import Reference
+from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _Table = tuple[bytes, int]  # rows of `PIECE`, and their number
@@ -32,7 +33,7 @@ class _Tables(NamedTuple):
 class FusedCodec(Codec):
     """Uses the CPU kernels where it can. It falls back to `Codec` for other rounds, and while they are compiled.
 
-    They cover rounds with a reference and without outer momentum or low rank, in a peer that is not sharded. Unlike
+    They cover stripes with a reference and without outer momentum, in a peer that is not sharded. Unlike
     torch, they do not advance autograd's version counters. The optimizer's step before a round does.
     """
 
@@ -47,19 +48,27 @@ class FusedCodec(Codec):
     def encode(self, state: TrainingState, out: Tensor) -> None:
         reference, kernels = self.planner.reference, self._usable_kernels(state)
         values = (
-            None if reference is None or self.has_masks or self.planner.plan.format.is_low_rank else reference.values
+            None
+            if reference is None or self.rows.has_masks or not self.planner.plan.format.is_striped
+            else reference.values
         )
         if kernels is None or values is None or not self._encode_fused(kernels, state, out, values):
             super().encode(state, out)
 
     def _apply_mean(
-        self, state: TrainingState, answer: Tensor, agreed: MessageFormat, reference: Reference | None, alpha: float
+        self,
+        state: TrainingState,
+        answer: Tensor,
+        agreed: MessageFormat,
+        reference: Reference | None,
+        result: RoundResult,
     ) -> None:
-        is_covered = agreed.kind != "exact" and not agreed.is_relative and not agreed.is_low_rank
+        alpha = result.alpha(self._gossip)
+        is_covered = agreed.kind != "exact" and not agreed.is_relative and agreed.is_striped
         kernels = self._usable_kernels(state) if is_covered else None
         values = None if reference is None else reference.values
         if kernels is None or values is None or not self._apply_fused(kernels, state, answer, agreed, values, alpha):
-            super()._apply_mean(state, answer, agreed, reference, alpha)
+            super()._apply_mean(state, answer, agreed, reference, result)
 
     def _usable_kernels(self, state: TrainingState) -> Kernels | None:
         kernels = CACHE.get(may_compile=True)
@@ -71,7 +80,7 @@ class FusedCodec(Codec):
         format = self.planner.plan.format
         message = self.layout.message(out, format)
         fragment, summary = self.layout.pack_fragment(message, format), message.summary.data_ptr()
-        sample = self._sketch.pack(self._sketch.stride if format.is_sampled else 0)
+        sample = self.rows.sketch.pack(self.rows.sketch.stride if format.is_sampled else 0)
         with state.flat_views() as views:
             if (tables := self._locate(views)) is None:
                 return False
@@ -127,7 +136,7 @@ class FusedCodec(Codec):
 
     def _build_tables(self, views: Sequence[Tensor]) -> _Tables:
         num_parameters, positions = self.layout.num_parameters, Concatenation(each.numel() for each in views)
-        tensors, end = self._tensors, self._tensors.padded.size
+        tensors, end = self.rows.tensors, self.rows.tensors.padded.size
         assert (positions.begins[: len(tensors.sizes) + 1], positions.size) == (tensors.packed.begins, self.layout.size)
         parameters = [
             PIECE.pack(views[index].data_ptr(), begin, begin + tensors.sizes[index], index, 1)

@@ -1,13 +1,13 @@
-"""Chooses the plan of each round: its reference parameters, its bits, and its fragment or rank.
+"""Chooses the plan of each round: its reference, its bit budget, and the layout of its message.
 
-It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives the rules and their reasons.
+It touches no tensor, so `ray-gossip plan` runs it too. docs/protocol.md gives the rules and their reasons.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.config import GossipConfig
@@ -15,50 +15,32 @@ from ray_gossip.config.gossip import RARE_INTERVAL
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import (
     ENOUGH_BITS,
-    LOW_RANK_BITS,
-    MAX_LOW_RANK_BUDGET,
     MOMENT_PARTS,
     BitBudget,
-    choose_bits,
     min_bits,
 )
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.basis import BasisSource
+from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout
+from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.round_decision import CHEAP_BUDGET
-from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, MessageFormat, PacePlan, RoundKind, RoundPlan
+from ray_gossip.swarm.protocol.round_plan import (
+    NO_REFERENCE,
+    ONLY_STRIPES,
+    STRIPES,
+    PacePlan,
+    RoundKind,
+    RoundPlan,
+)
 
 if TYPE_CHECKING:
-    from torch import Tensor
-
     from ray_gossip.swarm.codec.quantization import BlockLayout
-    from ray_gossip.swarm.codec.tiles import TileLayout
 
 COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
-
-GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _SLOW_LINK_FACTOR = 4  # equal links differ by less, even on busy cores
 _MIN_BYTES = 4096  # sending less saves no time
 _NOBODY_THERE = {Code.NO_OTHERS, Code.SCHEDULED_ALONE, Code.CUT_OFF, Code.NO_GROUP, Code.UNREACHABLE, Code.IS_DONE}
-
-
-@dataclass
-class Reference:
-    """The parameters from which the members of a group send their differences."""
-
-    id: int  # equal only for equal values
-    values: Tensor | None = None  # float32, in the shape of the layout; None while all are 0
-    num_missing: int = 0  # stripes that hold no mean yet
-    next_stripe: int = 0  # the first of them
-    round: int = -1  # of its latest answer
-    worth: Worth = field(default_factory=Worth)  # of the mean of that round
-    basis: BasisSource = field(default_factory=BasisSource)
-
-    def record_answer(self, agreed: RoundPlan, round: int) -> None:
-        self.id = agreed.reference_id
-        self.round = round
-        self.worth = agreed.worth
 
 
 class RoundConditions(NamedTuple):
@@ -69,7 +51,7 @@ class RoundConditions(NamedTuple):
     has_second_moments: bool = False
     interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
-    allows_low_rank: bool = True  # this peer can compute such rounds, and soon enough
+    needs_stripes: bool = False  # this peer cannot compute other layouts, or not soon enough
 
 
 class GroupHistory(NamedTuple):
@@ -79,58 +61,7 @@ class GroupHistory(NamedTuple):
     reference: Reference | None
     own_budget: BitBudget
     group_budget: float | None  # bits for each parameter, as the group agreed in its previous round
-    uses_low_rank: bool = False  # follows from that round too
-
-
-def plan_round(
-    gossip: GossipConfig,
-    round: int,
-    conditions: RoundConditions,
-    history: GroupHistory,
-    layout: BlockLayout,
-) -> RoundPlan:
-    """Returns what a peer sends in a round. It has no side effects."""
-    interval_s, is_sampled = conditions.interval_s, conditions.is_sampled
-    num_parameters, num_stripes, tiles = layout.num_parameters, layout.num_stripes, layout.tiles
-    if gossip.is_exact_round(round):
-        format = layout.whole_format(32, "exact")._replace(is_sampled=is_sampled)
-        return RoundPlan(format, pace=PacePlan(interval_s=interval_s))
-    reference, own_turn = history.reference, round // max(1, history.num_axes)
-    kind: RoundKind = "lasting" if history.num_axes else "weights" if reference is None else "common"
-
-    num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
-    turn = round - num_exact if gossip.fragments > 1 else own_turn
-    budget, fewest, wanted_bits = _choose_budget(gossip, turn, conditions, history, num_parameters, num_stripes)
-    allows_low_rank = kind == "lasting" and conditions.allows_low_rank and _suits_low_rank(gossip, tiles)
-
-    is_low_rank, side = False, 0
-    if allows_low_rank and history.uses_low_rank and reference is not None and not reference.num_missing:
-        is_low_rank, side = True, reference.basis.side
-        bits, first, count = LOW_RANK_BITS, 0, _choose_rank(gossip, budget, tiles)
-        share = min(1.0, count * tiles.share_per_rank)
-    else:
-        bits, share = choose_bits(budget, fewest=fewest) if gossip.is_quantized else (fewest, 1 / gossip.fragments)
-        first, count = _choose_fragment(gossip, turn, history, share, num_stripes)
-        share = count / num_stripes
-
-    moments = 0, 0
-    if conditions.has_second_moments and _sends_second_moments(gossip, share):
-        moments = _choose_second_moments(own_turn, bits * share, num_parameters)
-    format = MessageFormat(
-        kind=kind,
-        bits=bits,
-        num_rows=tiles.num_rows(side) if is_low_rank else layout.num_rows,
-        num_stripes=count,
-        first_stripe=first,
-        share=share,
-        is_low_rank=is_low_rank,
-        side=side,
-        is_probe=not budget,
-        is_sampled=is_sampled,
-        second_moments=moments,
-    )
-    reference_id = NO_REFERENCE if reference is None else reference.id
-    return RoundPlan(format, reference_id, pace=PacePlan(wanted_bits, allows_low_rank, interval_s))
+    layout: int  # follows from that round too
 
 
 def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
@@ -142,8 +73,7 @@ def _choose_budget(
     turn: int,
     conditions: RoundConditions,
     history: GroupHistory,
-    num_parameters: int,
-    num_stripes: int,
+    model: BlockLayout,
 ) -> tuple[float, int, float]:
     """Returns the bits to send for each parameter, the fewest bits of a value, and `PacePlan.bit_budget`."""
     is_ready = history.reference is not None and not history.reference.num_missing
@@ -154,14 +84,14 @@ def _choose_budget(
     if gossip.has_fixed_bits:
         return fixed, max(fewest, gossip.bits) if is_ready else 32, fixed
 
-    free = min(32.0, 8 * _MIN_BYTES / max(1, num_parameters))
+    free = min(32.0, 8 * _MIN_BYTES / max(1, model.num_parameters))
     wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
-    if num_stripes == 1:  # a larger model must be able to probe with one stripe
+    if model.num_stripes == 1:  # a larger model must be able to probe with one stripe
         wanted = max(wanted, free)
 
     # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
     budget = wanted if history.group_budget is None else history.group_budget
-    if not history.uses_low_rank:  # ranks are so fine that one would always differ, and the others would send twice
+    if history.layout == STRIPES:  # with finer sizes, such as ranks, one would always differ, and the others send twice
         budget = min(budget, wanted or history.own_budget.bits(conditions.within_s, turn=None, fewest=fewest))
     waiting_bits = conditions.pace.bits
     if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
@@ -169,36 +99,6 @@ def _choose_budget(
     if waiting_bits and is_ready:  # steps wait for these bits, however long they take, but not for a new reference
         wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
     return budget, fewest if is_ready else 32, wanted
-
-
-def _suits_low_rank(gossip: GossipConfig, tiles: TileLayout) -> bool:
-    if not tiles.max_rank or not gossip.may_use_low_rank:
-        return False
-    return tiles.has_mostly_matrices or gossip.fixed_rank > 0
-
-
-def _choose_rank(gossip: GossipConfig, budget: float, tiles: TileLayout) -> int:
-    fitting = round(min(budget, MAX_LOW_RANK_BUDGET) / LOW_RANK_BITS / tiles.share_per_rank)
-    return min(tiles.max_rank, gossip.fixed_rank or max(1, fitting))
-
-
-def _choose_fragment(
-    gossip: GossipConfig, turn: int, history: GroupHistory, share: float, num_stripes: int
-) -> tuple[int, int]:
-    """Returns the first stripe, and the number of stripes.
-
-    Taking the stripes in order needs a fixed fragment size, and groups that last for a whole cycle. Otherwise a stripe
-    could always fall on the same group or on a lost round, so the golden ratio picks the start.
-    """
-    reference = history.reference
-    count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
-    if reference is not None and reference.num_missing:
-        first, count = reference.next_stripe, min(count, reference.num_missing)
-    elif gossip.is_quantized and (not gossip.has_fixed_bits or not history.num_axes or reference is None):
-        first = int(turn * GOLDEN_RATIO % 1 * num_stripes)
-    else:
-        first = turn * count % num_stripes
-    return 0 if count == num_stripes else first, count
 
 
 def _sends_second_moments(gossip: GossipConfig, share: float) -> bool:
@@ -225,18 +125,20 @@ class RoundPlanner:
         round, plan, reference: of the round in flight.
     """
 
-    def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
+    def __init__(self, gossip: GossipConfig, model: BlockLayout, layouts: Sequence[type[MessageLayout]]) -> None:
         self._gossip = gossip
-        self._layout = layout
-        self.num_parameters = layout.num_parameters
+        self._model = model
+        self._layouts = layouts
+        self._allowed_layouts = sum(each.is_allowed(gossip, model) << index for index, each in enumerate(layouts))
+        self.num_parameters = model.num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
-        self._uses_low_rank: dict[int, bool] = {}  # the same
+        self._group_layouts = defaultdict[int, int](lambda: self._choose_layout(None))  # the same
         self._lone_axes = set[int]()  # along which the latest round has found no live groupmate
         self._axis = COMMON
         self.num_axes = self.round = 0
         self.references: dict[int, Reference] = {}
-        self.plan = RoundPlan(layout.whole_format(32, "weights"))
+        self.plan = RoundPlan(model.whole_format(32, "weights"))
         self.reference: Reference | None = None
 
     @property
@@ -279,14 +181,51 @@ class RoundPlanner:
         """Returns the plan of a round, which is in flight from now on."""
         self.round = round
         self._axis = axis_of_round(self._gossip, round, self.num_axes)
-        axis, reference = self._axis, self.references.get(self._axis)
-        uses_low_rank = self._uses_low_rank.get(axis, self._gossip.fixed_rank > 0)
-        history = GroupHistory(
-            self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis), uses_low_rank
-        )
-        self.plan = plan_round(self._gossip, round, conditions, history, self._layout)
+        reference = self.references.get(self._axis)
+        if self._gossip.is_exact_round(round):
+            format = self._model.whole_format(32, "exact")._replace(is_sampled=conditions.is_sampled)
+            self.plan = RoundPlan(format, pace=PacePlan(interval_s=conditions.interval_s))
+        else:
+            self.plan = self._plan_round(round, conditions, reference)
         self.reference = None if self.plan.reference_id == NO_REFERENCE else reference
         return self.plan
+
+    def _plan_round(self, round: int, conditions: RoundConditions, reference: Reference | None) -> RoundPlan:
+        gossip, model, axis = self._gossip, self._model, self._axis
+        kind: RoundKind = "lasting" if self.num_axes else "weights" if reference is None else "common"
+        own_turn = round // max(1, self.num_axes)
+        num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take a fragment's turns
+        turn = round - num_exact if gossip.fragments > 1 else own_turn
+
+        layout = self._group_layouts[axis]
+        history = GroupHistory(self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis), layout)
+        budget, fewest, wanted_bits = _choose_budget(gossip, turn, conditions, history, model)
+
+        allowed_layouts = self._allowed_layouts if kind == "lasting" and not conditions.needs_stripes else ONLY_STRIPES
+        if not allowed_layouts >> layout & 1 or self.complete_reference(axis) is None:
+            layout = STRIPES
+        format = self._layouts[layout].choose_format(
+            gossip, model, FormatRequest(kind, budget, fewest, turn, reference)
+        )
+
+        moments = 0, 0
+        if conditions.has_second_moments and _sends_second_moments(gossip, format.share):
+            moments = _choose_second_moments(own_turn, format.bits_per_parameter, model.num_parameters)
+        return RoundPlan(
+            format._replace(
+                layout=layout, is_probe=not budget, is_sampled=conditions.is_sampled, second_moments=moments
+            ),
+            NO_REFERENCE if reference is None else reference.id,
+            pace=PacePlan(wanted_bits, allowed_layouts, conditions.interval_s),
+        )
+
+    def _choose_layout(self, previous: RoundPlan | None) -> int:
+        """Messages of different layouts cannot be averaged, so only what all members know decides."""
+        for index in range(len(self._layouts) - 1, STRIPES, -1):
+            is_allowed = previous is None or previous.pace.allowed_layouts >> index & 1
+            if is_allowed and self._layouts[index].is_wanted(self._gossip, previous):
+                return index
+        return STRIPES
 
     def end_round(self, result: RoundResult) -> Reference | None:
         """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
@@ -333,9 +272,7 @@ class RoundPlanner:
 
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
         self._group_budgets[axis] = agreed.pace.bit_budget
-        # Messages of both layouts cannot be averaged, so only what all members know decides. A probe keeps the layout.
-        is_slow = agreed.pace.bit_budget < MAX_LOW_RANK_BUDGET if agreed.pace.bit_budget else agreed.format.is_low_rank
-        self._uses_low_rank[axis] = agreed.pace.allows_low_rank and (is_slow or self._gossip.fixed_rank > 0)
+        self._group_layouts[axis] = self._choose_layout(agreed)
         if result.outcome == "averaged" and not result.is_fetched:
             is_smallest = agreed.format.num_stripes == 1 and not (agreed.is_lasting and agreed.format.bits == 32)
             self._budgets[axis].record(
@@ -343,8 +280,8 @@ class RoundPlanner:
             )
 
     def _advance_reference(self, agreed: RoundPlan, round: int) -> Reference:
-        reference = self.reference or Reference(NO_REFERENCE, num_missing=self._layout.num_stripes)
+        reference = self.reference or Reference(NO_REFERENCE, num_missing=self._model.num_stripes)
         reference.record_answer(agreed, round)
         reference.num_missing = max(0, reference.num_missing - agreed.format.num_stripes)
-        reference.next_stripe = (agreed.format.first_stripe + agreed.format.num_stripes) % self._layout.num_stripes
+        reference.next_stripe = (agreed.format.first_stripe + agreed.format.num_stripes) % self._model.num_stripes
         return reference

@@ -282,18 +282,8 @@ class BlockLayout:
         """Returns the format of a message with all parameters."""
         return MessageFormat(kind, bits, self.num_rows, self.num_stripes)
 
-    def can_hold(self, format: MessageFormat) -> bool:
-        """Returns whether another peer's format describes a message of this model."""
-        has_fragment = format.num_rows == self.num_rows and format.first_stripe < self.num_stripes >= format.num_stripes
-        has_fragment &= (format.share == 1) == (format.num_stripes == self.num_stripes)
-        has_fragment &= format.share < 1 or not format.first_stripe
-        if format.is_low_rank:
-            has_fragment = format.bits == LOW_RANK_BITS and format.num_stripes <= self.tiles.max_rank
-            has_fragment &= format.num_rows == self.tiles.num_rows(format.side) and not format.first_stripe
-        return has_fragment and self.message_bytes(format) <= self.max_message_bytes(format.bits)
-
     def can_hold_basis(self, source: BasisSource) -> bool:
-        """Returns the same for another peer's basis."""
+        """Returns whether another peer's basis is one of this model."""
         expected = self.tiles.num_tile_rows[1 - source.side], block_bytes(LOW_RANK_BITS)
         return source.blocks is None or source.blocks.shape[::2] == expected
 

@@ -21,7 +21,7 @@ _BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
 class RoundChange(NamedTuple):
     """The group's mean minus a peer's parameters.
 
-    Only a round that is reported in full has a sketch of it. A low-rank round has none, for lack of its bases here.
+    Only a round that is reported in full has a sketch of it. Only stripes give one.
     """
 
     norm: float
@@ -40,7 +40,7 @@ class ChangeMeter:
 
     def measure(self, sent: Tensor, format: MessageFormat, answer: Tensor, agreed: MessageFormat) -> RoundChange:
         """Returns the change from the message `sent` to the message `answer`, both uint8."""
-        if agreed.is_low_rank:
+        if not agreed.is_striped:
             return self._measure_coefficients(sent, format, answer, agreed)
         layout, sketch = self._layout, self._sketch if format.is_sampled else self._small_sketch
         if (kernels := CACHE.get()) is None:
@@ -54,7 +54,7 @@ class ChangeMeter:
     def _measure_coefficients(
         self, sent: Tensor, format: MessageFormat, answer: Tensor, agreed: MessageFormat
     ) -> RoundChange:
-        """The bases are orthonormal, so the change is as long as that of the coefficients."""
+        """Other layouts keep lengths, so the change is as long as that of the message's values."""
         received, own = self._layout.message(answer, agreed).blocks, self._layout.message(sent, format).blocks
         stride = 1 + len(received) // _BLOCKS_FOR_NORM
         mean = dequantize(received[::stride], agreed.bits)

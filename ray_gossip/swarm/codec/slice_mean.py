@@ -2,7 +2,7 @@
 
 A lasting group gets `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. In any
 other group, member i gets `round(mean(q) - q_i)`. Either way, the error is relative to the change that the answer
-causes. A low-rank mean has another basis in each round, so it is rounded at random instead.
+causes. Only stripes keep their meaning between rounds, so other means are rounded at random.
 """
 
 from __future__ import annotations

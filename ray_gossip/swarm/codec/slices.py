@@ -20,7 +20,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.swarm.codec.planning import GOLDEN_RATIO, axis_of_round
+from ray_gossip.swarm.codec.layouts.stripes import GOLDEN_RATIO
+from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
     BlockLayout,
@@ -36,7 +37,7 @@ from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundPlan
 _MIN_CHUNK_BYTES, _MAX_CHUNK_BYTES = 2**18, 2**21  # each chunk has a fixed cost
 _CHUNKS_PER_SLICE = 4  # so that the means of the first are ready when the parts of the last have arrived
 _MAX_CACHED_CUTS = 16
-_STATISTICS_SHARE = 0.1  # the most that they add to a low-rank message
+_STATISTICS_SHARE = 0.1  # the most that they add to a message that holds no stripes
 
 
 class _Piece(NamedTuple):
@@ -299,7 +300,7 @@ class MessageSlicer:
         owned = [each.rows for chunk in slices.chunks[self._own] for each in chunk if each.num_blocks]
         self._round = round
         self._residual = None
-        if agreed.is_low_rank:
+        if not agreed.is_striped:  # its rows stand for other values in the next round, so a residual would not fit
             slices.tasks = {rows.start: MeanTask("none", bits=agreed.bits, seed=(round, rows.start)) for rows in owned}
             return slices
 
@@ -363,7 +364,7 @@ class MessageSlicer:
 
     def _choose_statistics(self, agreed: MessageFormat, round: int) -> tuple[int, int]:
         """Returns the part of the running statistics that a round averages, and the number of parts."""
-        if agreed.is_low_rank:
+        if not agreed.is_striped:
             layout = self._layout
             allowed_bytes = _STATISTICS_SHARE * layout.blocks_bytes(agreed)
             num_parts = max(1, math.ceil(4 * (layout.size - layout.num_parameters) / allowed_bytes))

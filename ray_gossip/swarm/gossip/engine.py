@@ -168,10 +168,11 @@ class GossipEngine(PeerEngine):
             is_sampled=self.gossip.consensus_target is not None or self.is_round_sampled(round),
             has_second_moments=state.optimizer_steps.has_second_moments(state.parameters),
         )
-        if obstacle := self._find_obstacle_to_low_rank(state):
-            conditions = conditions._replace(allows_low_rank=False)
-            if rank := self.gossip.fixed_rank:
-                self._notifier.say_once("unused_setting", f"gossip.low_rank={rank} is skipped: {obstacle}")
+        if why := self._find_reason_for_stripes(state):
+            conditions = conditions._replace(needs_stripes=True)
+        if (rank := self.gossip.fixed_rank) and (why or not self.codec.layout.tiles.max_rank):
+            why = why or "the model has no weight matrix of at least 16 rows and columns"
+            self._notifier.say_once("unused_setting", f"gossip.low_rank={rank} is skipped: {why}")
 
         self.host.begin_work(pacer.timer)
         self.snapshot.invalidate()
@@ -192,13 +193,12 @@ class GossipEngine(PeerEngine):
         self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
         return self.network.start_round(request, wait_for_message)
 
-    def _find_obstacle_to_low_rank(self, state: TrainingState) -> str:
+    def _find_reason_for_stripes(self, state: TrainingState) -> str:
+        """Returns why this peer can use no other layout, if it cannot."""
         if state.is_sharded:
             return "the model is sharded"
-        if self.codec.has_masks:
+        if self.codec.rows.has_masks:
             return "the model has huge negative parameters, such as masks, which would drown the others"
-        if not self.codec.layout.tiles.max_rank:
-            return "the model has no weight matrix of at least 16 rows and columns"
         is_grid = self.gossip.resolved_schedule == "grid"  # a joining peer learns its axes only in its first round
         is_one_group = len(self.network.view.training) <= self.gossip.resolved_group_size
         if not (self.codec.planner.num_axes or is_grid or is_one_group):
@@ -357,7 +357,7 @@ class GossipEngine(PeerEngine):
         )
 
     def _write_final_reference(self, local_step: int) -> ReferenceVersion:
-        if self.codec.has_masks:  # their differences would drown those of their neighbours
+        if self.codec.rows.has_masks:  # their differences would drown those of their neighbours
             return NO_VERSION
         return self._references.write_final_reference(local_step)
 

@@ -23,9 +23,10 @@ from ray_gossip.state.tensors.host_link import DeviceLink
 from ray_gossip.state.tensors.tensor_memory import local_tensor
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
-from ray_gossip.swarm.codec.host_vector import add_answer
-from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundConditions
+from ray_gossip.swarm.codec.layouts import add_answer
+from ray_gossip.swarm.codec.planning import COMMON, RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, count_references, gain_memory_bytes, workspace_bytes
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.joining.averaging_state import AveragingState
@@ -173,7 +174,7 @@ class RankExchange(Exchange):
         return why if ranks.size == 1 else max(ranks.broadcast_value_from_rank(rank, why) for rank in range(ranks.size))
 
     def _require_memory(self, device: torch.device) -> None:
-        shard_bytes = 4 * self._codec.shard.size
+        shard_bytes = 4 * self._codec.rows.shard.size
         lasting_bytes, passing_bytes = self._state.copy_memory_bytes()
         lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=self._swarm_size)
         passing_bytes += workspace_bytes(shard_bytes)
@@ -231,20 +232,20 @@ class StateExchange(RankExchange):
 
     def apply_missed(self, rounds: Sequence[MissedRound]) -> None:
         """Brings the references up to date."""
-        if self._sharded is None or not any(
-            each.result.plan and each.result.plan.format.is_low_rank for each in rounds
+        if self._sharded is None or all(
+            each.result.plan is None or each.result.plan.format.is_striped for each in rounds
         ):
             self._apply_or_fall_back(self._apply_missed, rounds)
             return
 
         for missed in rounds:
-            if missed.result.outcome == "averaged" and missed.result.plan and missed.result.plan.format.is_low_rank:
+            if missed.result.outcome == "averaged" and missed.result.plan and not missed.result.plan.format.is_striped:
                 self._apply_to_gathered_reference(missed, missed.result.plan)
             else:
                 self._apply_missed([missed])
 
     def _apply_to_gathered_reference(self, missed: MissedRound, agreed: RoundPlan) -> None:
-        """Lets a sharded peer catch up with a group of others, which sends low rank until this peer has arrived."""
+        """Lets a sharded peer catch up with a group of others, which may use any layout until it has arrived."""
         own = self._codec.planner.references.get(missed.axis)
         if own is not None and own.id == missed.reference_id:
             values, answer = self._gather(missed.axis), self._memory.missed_answers[missed.offset :]
@@ -274,7 +275,7 @@ class StateExchange(RankExchange):
     def _prepare_device(self) -> str:
         why = self._move_to_device(self._count_peers())
         if not isinstance(self._link, DeviceLink):
-            num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.shard.size, num_peers=self._count_peers())
+            num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.rows.shard.size, num_peers=self._count_peers())
             num_bytes += self._gain_bytes()
             check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {4 * self._memory.size / 1e6:,.0f} MB")
         return why

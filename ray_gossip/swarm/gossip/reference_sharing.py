@@ -11,8 +11,9 @@ from torch import Tensor
 from ray_gossip.config import GossipConfig
 from ray_gossip.state.tensors.tensor_memory import is_finite
 from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundPlanner, axis_of_round
+from ray_gossip.swarm.codec.planning import COMMON, RoundPlanner, axis_of_round
 from ray_gossip.swarm.codec.quantization import compute_reference_id
+from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_result import MissedRound
 from ray_gossip.swarm.gossip.exchange import StateExchange
 from ray_gossip.swarm.link.commands import Commands

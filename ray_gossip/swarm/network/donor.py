@@ -21,7 +21,7 @@ from torch import Tensor
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.host_vector import add_answer
+from ray_gossip.swarm.codec.layouts import add_answer
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.network import sections
@@ -258,7 +258,7 @@ class Donor:
         return await asyncio.shield(receiver.later_reference[1])
 
     def _add_answers(self, model: StateTransfer, answers: Sequence[tuple[AnswerInfo, Answer]]) -> Section:
-        """Returns the parameters of a later reference. A low-rank answer cannot be added to a range alone."""
+        """Returns the parameters of a later reference. Only stripes could be added to a range alone."""
         values, basis = model.state[: self._layout.num_parameters], BasisSource.unpack(model.basis)
         check_memory_for_copy(values.nbytes)
         values = values.clone()

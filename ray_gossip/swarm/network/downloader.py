@@ -19,6 +19,7 @@ from hivemind.p2p import P2PHandlerError
 from hivemind.proto.averaging_pb2 import DownloadData, JoinRequest
 from torch import Tensor
 
+from ray_gossip.swarm.codec.layouts import can_hold
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.network import sections
 from ray_gossip.swarm.network.download_channels import DownloadChannels
@@ -150,7 +151,7 @@ class Downloader:
 
     def _check_answers(self, answers: Sequence[AnswerInfo], reference_id: int) -> None:
         for answer in answers:
-            if answer.reference_id != reference_id or not self.layout.can_hold(answer.plan.format):
+            if answer.reference_id != reference_id or not can_hold(self.layout, answer.plan.format):
                 raise BadTransferError("its means do not fit this peer's model")
             reference_id = answer.plan.reference_id
 

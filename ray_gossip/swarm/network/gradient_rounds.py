@@ -106,7 +106,7 @@ class GradientRoundRunner(RoundRunner):
         formed_at = time.monotonic()
         result.matchmaking_s += formed_at - started
 
-        decision = decide_round(group, can_hold=self._layout.can_hold)
+        decision = decide_round(group, can_hold=self._can_hold)
         agreed = decision.plan
         if decision.obstacle is not None or not self._is_whole(agreed.format):
             raise RoundAborted("failed", Cause(Code.BAD_PART))

@@ -26,6 +26,7 @@ from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.final_values import FinalValues
+from ray_gossip.swarm.codec.layouts import can_hold
 from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
@@ -80,6 +81,7 @@ class RoundRunner:
     ) -> None:
         self._gossip = gossip
         self._layout = layout
+        self._can_hold = functools.lru_cache(functools.partial(can_hold, layout))
         self._memory = memory
         self._summary = memory.message.numpy()[: 4 * (1 + SKETCH_SIZE)].view(np.float32)  # see `Message`
         self._signals = SharedSignals(memory.signals)
@@ -170,7 +172,7 @@ class RoundRunner:
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
         with self._lock:
             self._end_round()
-            self.listener.allows_low_rank = plan.pace.allows_low_rank
+            self.listener.allowed_layouts = plan.pace.allowed_layouts
             self.listener.record_own_round(request.reference_ids, result)
             self._catch_up_if_behind(round)
             result.interval_multiplier = 1 if control is None else control.end_round()
@@ -265,7 +267,7 @@ class RoundRunner:
     def _decide(self, round: Round, formed: Group, result: RoundResult) -> RoundDecision:
         """Returns the decision of a group. Raises RoundAborted unless this peer takes part in an all-reduce."""
         rounds, min_size = self._protocol.rounds, self._gossip.resolved_min_group_size
-        decision = decide_round(formed, can_hold=self._layout.can_hold, min_size=min_size, absent=rounds.absent)
+        decision = decide_round(formed, can_hold=self._can_hold, min_size=min_size, absent=rounds.absent)
         result.plan = decision.plan
         if decision.catching_up:
             result.causes += self._name_members(dict.fromkeys(decision.catching_up, Cause(Code.CATCHING_UP)))

@@ -110,7 +110,7 @@ class AutoPace:
         step_cpu_s = self._measure_cpu(self._host.cpu_usage(), began_at)
 
         agreed = result.plan and result.plan.format
-        if agreed is not None and agreed.is_low_rank and not self._gossip.fixed_rank:
+        if agreed is not None and agreed.rank and not self._gossip.fixed_rank:
             self._check_work_of_low_rank()
         if result.outcome != "averaged" or agreed is None or not self._gossip.may_wait_at_every_step:
             return
@@ -196,7 +196,7 @@ class AutoPace:
 
     def _count_bits(self, agreed: MessageFormat, pace: Pace) -> float:
         """Returns what an all-reduce has sent for each parameter, in the unit of `Pace.bits`."""
-        if self._gossip.fixed_rank and agreed.is_low_rank:
+        if self._gossip.fixed_rank and agreed.rank:
             return ENOUGH_BITS
         sent_bits = agreed.bits_per_parameter
         if self._fixed_bits is None:  # a tiny model sends more bits than the pace asks for, at no cost in time

@@ -25,7 +25,7 @@ _SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS = 8, 2  # the same for a peer that is new, o
 _PARTED_LAG_ROUNDS = 3  # on a grid, the worth takes a round or two to spread
 _ENOUGH_BITS = 8  # for each parameter; rounding then leaves about 1 % of the distance
 _REFERENCE_SHARE = 0.5  # of the mean, that an outdated model gets with its group's reference
-_MIN_LOW_RANK_SHARE = 1 / 16  # in a round: it sends the directions in which the models differ most
+_MIN_SHARE = 1 / 16  # of a round without stripes: it sends the directions in which the models differ most
 _USUAL_TAIL_S = 2.0  # peers with the same work finish this far apart, and their mean is still better than any of them
 _EARLY_STOP_SHARE = 0.05  # in a short run, a peer that stops early is outdated sooner
 _MAX_MS = 2**32 - 1  # in a header
@@ -46,7 +46,7 @@ class LagTracker:
         self._next_round = math.inf  # after the latest of which it has the result
         self._taken_share = 0.0  # of its groups' means, that an outdated model has got so far
         self._best = Worth()  # of any member's model
-        self._has_low_rank = False  # in the latest round
+        self._has_stripes = True  # in the latest round
         self._view = MembershipView()
         self._is_sitting_out = False
         self._num_reached = 1  # members that it has not lost, including this peer
@@ -104,7 +104,7 @@ class LagTracker:
         """Returns whether the model is so outdated that even its group's reference is better."""
         if not self.is_outdated(local_step):
             return False
-        if self._has_low_rank and self._taken_share < _REFERENCE_SHARE:  # rounds never replace most of its directions
+        if not self._has_stripes and self._taken_share < _REFERENCE_SHARE:  # other layouts never reach most of it
             return True
         return self.worth(local_step).lag_behind(self._best) > _MAX_LAG_STEPS
 
@@ -178,7 +178,7 @@ class LagTracker:
         self._next_round = result.round + 1
         if (agreed := result.plan) is not None:
             self._best = self._best if agreed.worth.lag_behind(self._best) > 0 else agreed.worth
-            self._has_low_rank = agreed.format.is_low_rank
+            self._has_stripes = agreed.format.is_striped
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
 
     def record_round(
@@ -232,14 +232,14 @@ class LagTracker:
         if result.is_behind:
             self.time.drop(present=self._view.find_training)
             share = agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS)
-            self._taken_share += max(share, _MIN_LOW_RANK_SHARE) if agreed.is_low_rank else share
+            self._taken_share += share if agreed.is_striped else max(share, _MIN_SHARE)
             if round(self._taken_share, 9) < 1:
                 return
         elif self.is_taking_mean and min(each.lag_behind(self._best) for each in (worth, self.worth(local_step))) > 0:
             return  # on a grid, it has met other outdated models
 
         if not result.is_only_sender:  # the model of a listener may still outdate this one
-            is_complete = len(result.group) >= len(self._view.training) and agreed.share == 1 and not agreed.is_low_rank
+            is_complete = len(result.group) >= len(self._view.training) and agreed.share == 1 and agreed.is_striped
             self.time.record_mean(result.group, is_complete=is_complete, present=self._view.find_training)
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False

@@ -418,7 +418,7 @@ class Pacer:
             has_second_moments=has_second_moments,
             interval_s=timer.interval_steps * (step_s - timer.usual_core_wait_s),
             is_sampled=is_sampled,
-            allows_low_rank=self._auto.allows_low_rank,
+            needs_stripes=not self._auto.allows_low_rank,
         )
 
     def add_steps_to_plan(self, plan: RoundPlan) -> RoundPlan:

@@ -5,7 +5,9 @@ All members call `decide_round` with the same plans, so they agree without a fur
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -118,7 +120,7 @@ def _agree_on_plan(group: Group, outdated: Sequence[str]) -> RoundPlan:
     paces = [plan.pace for plan in senders]
     pace = PacePlan(
         bit_budget=min([each.bit_budget for each in paces]),
-        allows_low_rank=all(plan.pace.allows_low_rank for plan in plans),
+        allowed_layouts=functools.reduce(operator.and_, [plan.pace.allowed_layouts for plan in plans]),
         interval_s=min([each.interval_s for each in paces]),
         step=max([each.step for each in paces]),
         interval_steps=max([each.interval_steps for each in paces]),
@@ -136,7 +138,7 @@ def _agree_on_plan(group: Group, outdated: Sequence[str]) -> RoundPlan:
 
 
 def _agree_on_format(sent: Sequence[MessageFormat], of_all: Sequence[MessageFormat]) -> MessageFormat:
-    """Returns the fewest stripes of any sender, in the fewest bits for which all members have room."""
+    """Returns the fewest stripes of any sender, in the fewest bits. Those of a listener limit only stripes."""
     smallest = min(sent, key=lambda each: each.num_stripes)
     if of_all.count(smallest) == len(of_all):
         return smallest
@@ -144,7 +146,7 @@ def _agree_on_format(sent: Sequence[MessageFormat], of_all: Sequence[MessageForm
     has_same_moments = all(each.second_moments == smallest.second_moments for each in sent)
     return smallest._replace(
         kind=max({each.kind for each in of_all}, key=ROUND_KINDS.index),  # it is lasting if any is
-        bits=smallest.bits if smallest.is_low_rank else min([each.bits for each in of_all]),
+        bits=min([each.bits for each in (of_all if smallest.is_striped else sent)]),
         is_probe=any(each.is_probe for each in sent),
         second_moments=smallest.second_moments if has_same_moments else (0, 0),
     )
@@ -162,7 +164,7 @@ def _find_misfit(group: Group, agreed: MessageFormat, can_hold: Callable[[Messag
         return Code.NEW_REFERENCE
 
     sent = {plan.format for plan in plans if not plan.is_listening}
-    if len({(each.is_low_rank, each.side) for each in sent}) > 1:
+    if len({(each.layout, each.side) for each in sent}) > 1:
         return Code.OTHER_LAYOUT
     has_agreed_stripes = all(each.first_stripe == agreed.first_stripe or each.share == 1 for each in sent)
     return None if has_agreed_stripes and all(map(can_hold, sent)) else Code.NEW_REFERENCE

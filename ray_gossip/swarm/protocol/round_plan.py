@@ -17,6 +17,9 @@ from ray_gossip.swarm.protocol.members import Count
 
 NO_REFERENCE = -1  # the id of a reference that does not exist yet
 MAX_SHORT_COUNT = 2**32 - 1
+STRIPES, LOW_RANK = 0, 1  # the first layouts; see `swarm/codec/layouts/`
+MAX_LAYOUTS = 8
+ONLY_STRIPES = 1 << STRIPES
 
 RoundKind = Literal[
     "weights",  # the members send their parameters in float32
@@ -46,11 +49,15 @@ class MessageFormat(NamedTuple):
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)] = 0  # of its fragment; 0 if that is everything
     share: Annotated[float, Field(gt=0, le=1)] = 1.0  # its values, relative to the parameters
-    is_low_rank: bool = False  # each stripe is a direction; see `swarm/codec/tiles.py`
-    side: Annotated[int, Field(ge=0, le=1)] = 0  # the same
+    layout: Annotated[int, Field(ge=0, lt=MAX_LAYOUTS)] = STRIPES
+    side: Annotated[int, Field(ge=0, le=1)] = 0  # of a layout that alternates between two forms
     is_probe: bool = False  # it is as small as possible, to measure the latency; see `BitBudget`
     is_sampled: bool = True  # it holds the norm and a sketch of the sender's parameters
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it holds
+
+    @property
+    def is_striped(self) -> bool:
+        return self.layout == STRIPES
 
     @property
     def bits_per_parameter(self) -> float:
@@ -60,11 +67,11 @@ class MessageFormat(NamedTuple):
     @property
     def mixed_share(self) -> float:
         """How much of the model the round mixes."""
-        return mixed_share(self.share, is_low_rank=self.is_low_rank)
+        return mixed_share(self.share, is_low_rank=self.layout == LOW_RANK)
 
     @property
     def rank(self) -> int | None:
-        return self.num_stripes if self.is_low_rank else None
+        return self.num_stripes if self.layout == LOW_RANK else None
 
     @property
     def keeps_residual(self) -> bool:
@@ -81,7 +88,7 @@ class PacePlan(NamedTuple):
     """What a member can afford in the group's next round. The group takes what all can afford."""
 
     bit_budget: Annotated[float, Field(ge=0, le=32)] = 32.0  # for each parameter
-    allows_low_rank: bool = False
+    allowed_layouts: Annotated[int, Field(ge=0, lt=2**MAX_LAYOUTS)] = ONLY_STRIPES  # one bit for each
     interval_s: _Seconds = 0.0  # between its rounds, by which a groupmate knows whether it is too slow for them
     # These three are 0 unless steps wait for slower members; see `swarm/pacing/`.
     step: Count = 0

@@ -1,6 +1,7 @@
 """Peers in one process, which run the real arithmetic of both sides of a round without the network."""
 
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import nn
@@ -14,6 +15,7 @@ from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.fused import FusedCodec
+from ray_gossip.swarm.codec.layouts import can_hold
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout, max_message_bytes
 from ray_gossip.swarm.codec.round_memory import count_references
@@ -145,7 +147,7 @@ class LocalSwarm:
         self._compare_updates([*peers.values()])
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), plans)
         num_axes = count_references(self.gossip, len(self.peers))
-        decision = decide_round(group, can_hold=self.peers[0].layout.can_hold)
+        decision = decide_round(group, can_hold=partial(can_hold, self.peers[0].layout))
         agreed, misfit = decision.plan, decision.obstacle
         if not misfit:
             slices = {name: peer.slicer.split(peer.message, decision, round=self.round) for name, peer in peers.items()}

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.swarm.codec import host_vector
 from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
+from ray_gossip.swarm.codec.layouts import add_answer, stripes
+from ray_gossip.swarm.codec.layouts.stripes import write_blocks
 from ray_gossip.swarm.codec.quantization import BLOCK, quantize
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, RoundPlan
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("each_arithmetic")
 
 @pytest.fixture(params=[(1,), (20_001,), (3, BLOCK, 9_999, 1, BLOCK + 1, 12_345)], ids=str)
 def peer(request, monkeypatch):
-    monkeypatch.setattr(host_vector, "values_at_a_time", lambda device: 3000)  # several chunks
+    monkeypatch.setattr(stripes, "values_at_a_time", lambda device: 3000)  # several chunks
     torch.manual_seed(0)
     weights = [torch.randn(size) for size in request.param]
     weights[-1][::7] = -0.0

@@ -10,9 +10,8 @@ from ray_gossip import config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.state.tensors.host_link import HostLink
-from ray_gossip.swarm.codec import low_rank
 from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.host_vector import add_answer
+from ray_gossip.swarm.codec.layouts import add_answer, low_rank
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.tiles import TileLayout
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
@@ -151,7 +150,7 @@ def test_value_that_is_not_finite_stops_its_message(index, value):
     peer.state.parameters[index].data.view(-1)[-1] = value
     format = peer.codec.planner.choose(0, RoundConditions(is_sampled=False)).format
     peer.codec.encode(peer.state, peer.message)
-    assert format.is_low_rank
+    assert format.rank
     assert peer.layout.message(peer.message, format).summary[0].isnan()
 
 
@@ -239,7 +238,7 @@ def test_members_whose_products_differ_stay_together(num_rounds, monkeypatch):
 def test_default_uses_low_rank_where_two_bits_do_not_fit(settings, is_low_rank):
     swarm = make_swarm(4, **{"shapes": [(256, 512)], "uncompressed_steps": SLOW_LINK} | settings)
     format = train(swarm, 60 if "is_shared" in settings else 24)[0].plan.format
-    assert format.is_low_rank == is_low_rank
+    assert bool(format.rank) == is_low_rank
     if is_low_rank:
         assert format.bits_per_parameter == pytest.approx(0.9 * 32 / SLOW_LINK, rel=0.1)
 
@@ -255,10 +254,10 @@ def test_probe_keeps_the_basis():
 def test_member_that_expects_fragments_costs_one_round_and_no_reference():
     swarm = make_swarm(2, [(256, 512)], uncompressed_steps=SLOW_LINK)
     train(swarm, 12)
-    swarm.peers[0].codec.planner._uses_low_rank.clear()
+    swarm.peers[0].codec.planner._group_layouts.clear()
     assert cause_codes(train(swarm, 1)[0].causes) == {Code.OTHER_LAYOUT}
     (result,) = train(swarm, 1)
-    assert (result.outcome, result.plan.format.is_low_rank) == ("averaged", True)
+    assert (result.outcome, result.plan.format.is_striped) == ("averaged", False)
 
 
 @pytest.mark.parametrize("value", [True, -1, 1001, 2.5, "many", None])

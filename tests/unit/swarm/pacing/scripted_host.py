@@ -5,8 +5,10 @@ import math
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.swarm.codec.planning import Reference, RoundPlanner
+from ray_gossip.swarm.codec.layouts import LAYOUTS
+from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.host import CpuUsage, Wait, Work
 from ray_gossip.swarm.pacing.pacer import Pacer
@@ -43,7 +45,7 @@ class ScriptedHost:
 
         self.notifier = Notifier(self.notices.append)
         config = GossipConfig(**gossip)
-        self.planner = RoundPlanner(config, BlockLayout(10**6, 10**6))
+        self.planner = RoundPlanner(config, BlockLayout(10**6, 10**6), LAYOUTS)
         self.planner.num_axes, self.planner.references = 1, {0: Reference(1)}
         self.pacer = Pacer(config, self, self.planner)
         self.pacer.set_share(share, is_starting=not is_late)

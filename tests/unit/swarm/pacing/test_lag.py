@@ -8,6 +8,7 @@ from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.protocol.members import MembershipView
+from ray_gossip.swarm.protocol.round_plan import LOW_RANK, STRIPES
 from tests.unit.members import LASTING_PLAN, WEIGHTS_PLAN, change_plan, member
 
 
@@ -167,7 +168,10 @@ def test_outdated_peer_reports_its_training_since_it_lost_the_others():
 
 @pytest.mark.parametrize("is_low_rank", [False, True])
 def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
-    tracker, plan = new_tracker(), change_plan(LASTING_PLAN, worth=Worth(age=140), is_low_rank=is_low_rank)
+    tracker, plan = (
+        new_tracker(),
+        change_plan(LASTING_PLAN, worth=Worth(age=140), layout=LOW_RANK if is_low_rank else STRIPES),
+    )
     tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
     assert not tracker.is_outdated(100)  # it is only slow
 

@@ -10,10 +10,11 @@ from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.mixing.worth import Worth
-from ray_gossip.swarm.codec.planning import Reference
+from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.pacing.host import CpuUsage
 from ray_gossip.swarm.protocol.group_formation import Lateness
 from ray_gossip.swarm.protocol.members import MembershipView
+from ray_gossip.swarm.protocol.round_plan import LOW_RANK
 from tests.unit.swarm.pacing.scripted_host import STEP_S, ScriptedHost
 
 # A fixed delay.
@@ -433,9 +434,9 @@ def test_steps_that_wait_for_a_long_allreduce_keep_a_round_at_every_step():
 @pytest.mark.parametrize(("work_share", "is_allowed"), [(0.3, True), (0.5, False)])
 def test_low_rank_ends_if_its_work_would_make_rounds_rarer(work_share, is_allowed):
     host = ScriptedHost()
-    timer, host.agreed = host.pacer.timer, {"is_low_rank": True}
+    timer, host.agreed = host.pacer.timer, {"layout": LOW_RANK}
     timer.record_round_work = lambda work_s: None
     for _ in range(60):
         timer.usual_work_s = work_share * timer.usual_step_s
         host.train()
-    assert host.pacer.describe_round().allows_low_rank == is_allowed
+    assert host.pacer.describe_round().needs_stripes != is_allowed

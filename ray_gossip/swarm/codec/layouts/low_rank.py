@@ -29,14 +29,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS
 from ray_gossip.state.tensors.flat_tensors import JoinedVectors
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize, values_at_a_time
+from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout, SentMessage
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, quantize, values_at_a_time
+from ray_gossip.swarm.codec.rank_rows import RankRows
+from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.tiles import Tile, TileLayout
+from ray_gossip.swarm.protocol.round_plan import LOW_RANK, MessageFormat, RoundPlan
 
+_MAX_BUDGET = 1.25  # bits for each parameter. Above it, a fragment holds most of the model for less work
 # Noise gives a tile new directions where its answer has too few, and keeps the basis a smooth function of the answer.
 _NOISE = 0.03  # relative to a direction's length; rounding to four bits adds more
 _NOISE_SHIFTS = 2**16 + 1
@@ -77,16 +83,64 @@ class _Chunk(NamedTuple):
             offset += len(tiles) * padded_length
 
 
-Bases = list[tuple[_Chunk, Tensor]]  # float16 [rank, values of the other side]
+class LowRankLayout(MessageLayout):
+    """Each stripe is one direction of all tiles; see `tiles.py`."""
 
+    def __init__(self, rows: RankRows) -> None:
+        super().__init__(rows)
+        self._codec = LowRankCodec(rows.model.tiles, rows.link)
 
-class SentMessage(NamedTuple):
-    """What a member needs to move its parameters by an answer."""
+    @staticmethod
+    def is_allowed(gossip: GossipConfig, model: BlockLayout) -> bool:
+        has_matrices = model.tiles.has_mostly_matrices or gossip.fixed_rank > 0
+        return gossip.may_use_low_rank and model.tiles.max_rank > 0 and has_matrices
 
-    parameters: Sequence[Tensor]
-    blocks: Tensor
-    bases: Bases
-    alpha: float
+    @staticmethod
+    def is_wanted(gossip: GossipConfig, previous: RoundPlan | None) -> bool:
+        if previous is None or gossip.fixed_rank:
+            return gossip.fixed_rank > 0
+        if not previous.pace.bit_budget:  # a probe keeps the layout
+            return previous.format.layout == LOW_RANK
+        return previous.pace.bit_budget < _MAX_BUDGET
+
+    @staticmethod
+    def choose_format(gossip: GossipConfig, model: BlockLayout, request: FormatRequest) -> MessageFormat:
+        assert request.reference is not None
+        tiles, side = model.tiles, request.reference.basis.side
+        fitting = round(min(request.budget, _MAX_BUDGET) / LOW_RANK_BITS / tiles.share_per_rank)
+        rank = min(tiles.max_rank, gossip.fixed_rank or max(1, fitting))
+        share = min(1.0, rank * tiles.share_per_rank)
+        return MessageFormat(request.kind, LOW_RANK_BITS, tiles.num_rows(side), rank, share=share, side=side)
+
+    @staticmethod
+    def is_valid(model: BlockLayout, format: MessageFormat) -> bool:
+        expected = LOW_RANK_BITS, model.tiles.num_rows(format.side), 0
+        return (
+            format.bits,
+            format.num_rows,
+            format.first_stripe,
+        ) == expected and format.num_stripes <= model.tiles.max_rank
+
+    def encode(
+        self, parameters: Sequence[Tensor], reference: Reference | None, format: MessageFormat, round: int, out: Tensor
+    ) -> list[Tensor]:
+        assert reference is not None
+        assert reference.values is not None
+        return self._codec.encode(parameters, self._rows.split(reference.values), reference.basis, out=out)
+
+    def apply(
+        self, answer: Tensor, agreed: MessageFormat, reference: Reference | None, sent: SentMessage | None
+    ) -> None:
+        if reference is not None and reference.values is not None:  # or its groups have just ceased to last
+            origins = self._rows.split(reference.values)
+            reference.basis = self._codec.apply(answer, origins, reference.basis, is_probe=agreed.is_probe, sent=sent)
+
+    @staticmethod
+    def add_to_vector(
+        model: BlockLayout, values: Tensor, basis: BasisSource, format: MessageFormat, answer: Tensor
+    ) -> BasisSource:
+        tensors = values.split_with_sizes(model.tensors.sizes)
+        return LowRankCodec(model.tiles, HostLink()).apply(answer, tensors, basis, is_probe=format.is_probe)
 
 
 class LowRankCodec:
@@ -101,6 +155,7 @@ class LowRankCodec:
         self._device = link.device
         self._batches = [*_group_into_batches(layout.tiles, max_size=values_at_a_time(link.device))]
         self._vectors: JoinedVectors | None = None
+        self._sent_bases: list[tuple[_Chunk, Tensor]] = []  # of the round in flight
 
         # The raw bits of a generator are the same in all versions of numpy. Each row of noise is a window on them.
         longest = max(max(tile.shape) for tile in layout.tiles)
@@ -109,12 +164,13 @@ class LowRankCodec:
 
     def encode(
         self, parameters: Sequence[Tensor], reference: Sequence[Tensor], source: BasisSource, *, out: Tensor
-    ) -> tuple[Bases, list[Tensor]]:
-        """Writes the blocks of a message. Returns its bases, and numbers that are finite only if all parameters are."""
+    ) -> list[Tensor]:
+        """Writes the blocks of a message. Returns numbers that are finite only if all parameters are."""
         side, rank, extremes = source.side, out.shape[1], list[Tensor]()
         with self._in_float32():
-            bases = [*self._compute_bases(source, rank)]
-            for chunk, basis in bases:
+            self._sent_bases.clear()  # those of a round that has failed
+            self._sent_bases += self._compute_bases(source, rank)
+            for chunk, basis in self._sent_bases:
                 coefficients = self._zeros(rank, chunk.num_values(side))
                 parts = chunk.split(basis.float(), 1 - side), chunk.split(coefficients, side)
                 for (tiles, _), directions, target in zip(chunk.batches, *parts, strict=True):
@@ -128,7 +184,7 @@ class LowRankCodec:
             extremes += differences.aminmax()
             in_turn = differences.roll(-source.num_directions, 1)
             self._write(_resize_stripes(in_turn, rank), out[self._layout.num_tile_rows[side] :])
-        return bases, extremes
+        return extremes
 
     def apply(
         self,
@@ -143,13 +199,14 @@ class LowRankCodec:
         side, rank = source.side, answer.shape[1]
         num_tile_rows = self._layout.num_tile_rows[side]
         answer = self._link.to_device([answer])
+        sent_bases, self._sent_bases = self._sent_bases, []
 
         def change_of(sent: SentMessage, mean: Tensor, rows: slice) -> Tensor:
             change = mean - dequantize(self._link.to_device([sent.blocks[rows]])[:, :rank].contiguous(), LOW_RANK_BITS)
             return change if sent.alpha == 1 else change.mul_(sent.alpha)
 
         with self._in_float32():
-            for chunk, stored in self._compute_bases(source, rank) if sent is None else sent.bases:
+            for chunk, stored in sent_bases if sent and sent_bases else self._compute_bases(source, rank):
                 basis, mean = stored[:rank].float(), dequantize(answer[chunk.rows(side)], LOW_RANK_BITS)
                 if sent is not None:
                     change = _join_stripes(change_of(sent, mean, chunk.rows(side)))
@@ -170,7 +227,10 @@ class LowRankCodec:
     # ---- bases ----------------------------------------------------------------------------------------------------
 
     def _compute_bases(self, source: BasisSource, rank: int) -> Iterator[tuple[_Chunk, Tensor]]:
-        """Yields the basis of each chunk. Its first rows do not depend on the rank."""
+        """Yields the basis of each chunk, float16 [rank, values of the other side].
+
+        Its first rows do not depend on the rank.
+        """
         other_side = 1 - source.side
         for chunk in self._cut_into_chunks(rank):
             joined = self._zeros(rank, chunk.num_values(other_side), dtype=torch.float64)
