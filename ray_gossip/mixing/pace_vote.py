@@ -25,7 +25,7 @@ class RoundCost(NamedTuple):
     core_wait_s: float  # a part of `step_s`
     work_s: float  # the device's time for encoding and applying the round
     machine_s: float  # how long the machine's cores need for a step and a round of all its peers; 0 with a GPU
-    slowest_work_s: float  # a lower bound on the `work_s` of the slowest member
+    slowest_work_s: float  # the `work_s` of a member that is too slow for a round at each step, or 0
     bit_s: float  # the most that a further bit would add to an all-reduce
 
     @property

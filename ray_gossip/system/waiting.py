@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import logging
-import math
 import subprocess
+import time
 from collections.abc import Callable
+
+from ray_gossip.events.awake_timer import AwakeTimer
 
 logger = logging.getLogger(__name__)
 
 SLOW_BYTES_PER_S = 1e6  # a disk or a link that is slower than this counts as hung
+_SLICE_S = 1.0  # the most that one suspension uses of a deadline
 _KILL_S = 30.0  # to free the memory of a large process
 
 
 def wait_while_awake(wait: Callable[[float], object], *, within_s: float) -> bool:
-    """Returns whether something happens in time.
-
-    The time for which this process is suspended does not count, because Ctrl-Z or a paused machine may also have
-    stopped what it waits for.
+    """Returns whether something happens in time. See `AwakeTimer`.
 
     Args:
         wait: waits for at most the given seconds, and returns a true value if it has happened.
     """
-    num_slices = max(1, math.ceil(within_s))
-    return any(wait(within_s / num_slices) for _ in range(num_slices))
+    timer, left_s = AwakeTimer(time.monotonic, max_lap_s=_SLICE_S), within_s
+    while not wait(min(left_s, _SLICE_S)):
+        left_s -= timer.lap_s()
+        if left_s <= 0:
+            return False
+    return True
 
 
 def wait_for_killed(process: subprocess.Popen[bytes]) -> int | None:

@@ -17,6 +17,7 @@ from torch import Tensor
 from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import DivergedError, SwarmError
+from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes, describe_causes
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.gradient_bits import GradientBits
@@ -42,6 +43,7 @@ from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
 from ray_gossip.swarm.pacing.training_time import TrainingTime
+from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
 from ray_gossip.swarm.protocol.messages import ModelOrigin, to_wire
@@ -173,10 +175,10 @@ class GradientEngine(PeerEngine):
                 break
             elif not begins_iteration:  # the swarm's backward pass may be another one, as in a GAN
                 return AveragedGradients()
-            elif isinstance(answer := self._take_model(result.donors, local_step), int):
-                taken_step = local_step = answer
+            elif isinstance(taken := self._take_model(result.donors, local_step), FailedDownload):
+                why = taken.reason
             else:
-                why = answer
+                taken_step = local_step = taken
         raise SwarmError(f"this peer cannot average its gradients at local step {local_step}: {why}")
 
     def _encode(self, *, is_behind: bool) -> MessageFormat:
@@ -209,7 +211,9 @@ class GradientEngine(PeerEngine):
         """Gives the model to peers that are behind meanwhile. An all-reduce has its own deadline."""
         pending, signals, waited_s = self.pending_round, self.network.signals, 0.0
         assert pending is not None
+        timer = AwakeTimer(time.monotonic, max_lap_s=_POLL_S)
         while not pending.wait(_POLL_S):
+            lap_s = timer.lap_s()
             self.network.restart_if_dead_or_hung()
             if pending.request.plan.gradients.begins_iteration or waited_s >= _BRIEF_WAIT_S:
                 self.snapshot.serve_model_requests(local_step)
@@ -221,7 +225,7 @@ class GradientEngine(PeerEngine):
                 )
                 waited_s = _BRIEF_WAIT_S
             elif not signals.is_in_allreduce:
-                waited_s += _POLL_S  # not by the clock, which also runs while this process is suspended
+                waited_s += lap_s
             if waited_s >= _BRIEF_WAIT_S or signals.is_in_allreduce:
                 self._check_long_wait(waited_s)
                 self._while_waiting(local_step)
@@ -364,13 +368,13 @@ class GradientEngine(PeerEngine):
             "the same learning rate, and skip the same steps",
         )
 
-    def _take_model(self, donors: Sequence[str], local_step: int) -> int | str:
-        """Returns the local step of the model that this peer has taken over, or the reason for the failure."""
+    def _take_model(self, donors: Sequence[str], local_step: int) -> int | FailedDownload:
+        """Returns the local step of the model that this peer has taken over."""
         answer = self.joiner.download(donors, axis=0)
-        if isinstance(answer, str):
-            return f"it got no model: {answer}"
+        if isinstance(answer, FailedDownload):
+            return FailedDownload(f"it got no model: {answer.reason}")
         if answer.origin.history is None or answer.origin.history <= self.history:
-            return "the others did not wait until it had their model: raise gossip.max_pause_s"
+            return FailedDownload("the others did not wait until it had their model: raise gossip.max_pause_s")
         return self._load_model(answer, local_step)
 
     def _load_model(self, answer: StateTransfer, local_step: int) -> int:

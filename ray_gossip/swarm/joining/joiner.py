@@ -17,6 +17,7 @@ from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import TOO_LATE, Commands
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
+from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S, MAX_NEWS_DELAY_S
 
@@ -145,21 +146,23 @@ class SwarmJoiner:
             donor = max(self._network.view.present, key=lambda member: member.generation, default=None)
             if donor is None or donor.generation == BUILT_GENERATION:
                 break
-            answer = self._try_download_model(donor=donor.peer_id)
-            if isinstance(answer, int):
+            answer = self.download([donor.peer_id])
+            if not isinstance(answer, FailedDownload):
+                step = self.load(answer)
                 self._notifier.say(
                     "took_swarm_model",
-                    f"this peer has no saved state, so it continues from that of {donor.name} at local step {answer}",
+                    f"this peer has no saved state, so it continues from that of {donor.name} at local step {step}",
                 )
-                return answer
+                return step
             self._pause_or_raise_timeout(deadline, answer)
         return None
 
     def _adopt_first_peer_model(self, began_as: str, deadline: float) -> None:
         """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
         while (first := _first_initial_peer(self._network.view)).began_as != began_as:
-            answer = self._try_download_model(donor=first.peer_id)
-            if isinstance(answer, int):
+            answer = self.download([first.peer_id])
+            if not isinstance(answer, FailedDownload):
+                self.load(answer)
                 self._warn_of_different_initial_model(first.name)
                 return
             self._pause_or_raise_timeout(deadline, answer)
@@ -223,7 +226,7 @@ class SwarmJoiner:
         deadline = deadline or self._new_startup_deadline()
         digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
         self._saw_others_at = time.monotonic()
-        while isinstance(answer := self.download(unaveraged_digest=digest, axis=axis), str):
+        while isinstance(answer := self.download(unaveraged_digest=digest, axis=axis), FailedDownload):
             self._raise_if_too_late()
             self._pause_or_raise_timeout(deadline, answer)
         return self.load(answer)
@@ -278,11 +281,12 @@ class SwarmJoiner:
             others = self._call_with_retry(lambda: self._network.call(Commands.rank_donors))
             why = "there is no other peer"
             for member in others:
-                if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
+                if not isinstance(answer := self.download([member.peer_id]), FailedDownload):
+                    self.load(answer)
                     if self._snapshot.live_state.optimizer is None:
                         self._notifier.say("diverged_optimizer", _NO_OPTIMIZER)
                     return member.name
-                why = f"no other peer has a model to give, {member.name}: {answer}"
+                why = f"no other peer has a model to give, {member.name}: {answer.reason}"
             if not others or time.monotonic() > deadline:
                 raise SwarmError(why)
             time.sleep(_POLL_S)
@@ -317,11 +321,11 @@ class SwarmJoiner:
 
     def download(
         self, donors: Sequence[str] = (), *, unaveraged_digest: str = "", axis: int | None = None
-    ) -> StateTransfer | str:
-        """Returns the model of one of `donors`, or of any peer, or the reason for the failure. See `OfferRequest`."""
+    ) -> StateTransfer | FailedDownload:
+        """Returns the model of one of `donors`, or of any peer. See `OfferRequest`."""
         digest = unaveraged_digest or self._snapshot.unaveraged_digest()
 
-        def begin() -> Future[StateTransfer | str]:
+        def begin() -> Future[StateTransfer | FailedDownload]:
             downloading = self._network.call(Commands.download, donors=donors, unaveraged_digest=digest, axis=axis)
             if not concurrent.futures.wait([downloading], _NOTICE_S).done:
                 megabytes = self._snapshot.values.nbytes / 1e6
@@ -333,11 +337,6 @@ class SwarmJoiner:
 
         return self._call_with_retry(begin, within_s=math.inf)
 
-    def _try_download_model(self, *, donor: str) -> int | str:
-        """Downloads and loads a model. Returns its local step, or the reason for the failure."""
-        answer = self.download([donor])
-        return answer if isinstance(answer, str) else self.load(answer)
-
     def load(self, state_transfer: StateTransfer) -> int:
         """Loads another peer's model, and returns its local step."""
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
@@ -348,11 +347,11 @@ class SwarmJoiner:
         self.set_generation(state_transfer.generation)
         return state_transfer.local_step
 
-    def _pause_or_raise_timeout(self, deadline: float, latest: str) -> None:
+    def _pause_or_raise_timeout(self, deadline: float, latest: FailedDownload) -> None:
         """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
         if time.monotonic() > max(deadline, self._network.signals.last_download_ns / 1e9 + self._swarm.start_s):
             raise SwarmError(
-                f"no peer sent its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
+                f"no peer sent its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest.reason}"
             )
         time.sleep(_POLL_S)
 

@@ -12,6 +12,7 @@ from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSl
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import FinalWorth, Member, ReferenceVersion, SwarmProgress
 
 TOO_LATE = (
@@ -93,8 +94,10 @@ class Commands(Protocol):
     async def enable_model_downloads(self) -> None:
         """Lets joining peers download this peer's model from now on."""
 
-    async def download(self, *, donors: Sequence[str], unaveraged_digest: str, axis: int | None) -> StateTransfer | str:
-        """Returns the model of one of `donors`, or of any peer if that is empty; or why there is none.
+    async def download(
+        self, *, donors: Sequence[str], unaveraged_digest: str, axis: int | None
+    ) -> StateTransfer | FailedDownload:
+        """Returns the model of one of `donors`, or of any peer if that is empty.
 
         Args:
             unaveraged_digest: of the tensors that are not averaged. They are left out if the donor has the same.

@@ -75,7 +75,7 @@ _MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean 
 _MAX_DIALED = 16  # members that a restart dials
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
-_PACE_FIELDS = ("pace", "min_interval_s", "max_pause_s", "is_paused", "last_round", "max_silence_s")
+_PACE_FIELDS = ("pace", "max_pause_s", "is_paused", "last_round", "max_silence_s")
 _RESTARTING = "the network process of this peer is restarting"
 
 

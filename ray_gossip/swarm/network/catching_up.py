@@ -21,7 +21,7 @@ from ray_gossip.swarm.network.downloader import TRANSFER_ERRORS, BadTransferErro
 from ray_gossip.swarm.network.listening import Listener
 from ray_gossip.swarm.network.messenger import Messenger
 from ray_gossip.swarm.network.state_transfer import ModelDownload
-from ray_gossip.swarm.protocol.catching_up import CatchUp
+from ray_gossip.swarm.protocol.catching_up import CatchUp, FailedDownload
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, OfferRequest
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, RoundPlan
@@ -111,13 +111,13 @@ class CatchUpRunner:
             return True
         return False
 
-    async def fetch_reference(self, donors: Sequence[str], axis: int) -> int | str:
+    async def fetch_reference(self, donors: Sequence[str], axis: int) -> int | FailedDownload:
         logger.info("fetching the reference of axis %d", axis)
         try:
             model = await self._new_download(OfferRequest(axis, is_whole=False)).run(donors)
         except SwarmError as error:
-            return str(error)
-        if isinstance(model, str):
+            return FailedDownload(str(error))
+        if isinstance(model, FailedDownload):
             return model
 
         # The trainer gets it as an answer that leads from no reference to this one.

@@ -23,7 +23,7 @@ from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
 from ray_gossip.swarm.protocol.messages import AnswerInfo, Proposal
-from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, ONLY_STRIPES, PacePlan, RoundPlan
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, PacePlan, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round
 
 # A wait costs every member its time, and listening costs one member about a step. So a group waits for this share of
@@ -59,7 +59,7 @@ class Listener:
         self._half, self._other_half = range(half), range(half, 2 * half)
         self.free_bytes = self._half  # where the next answer goes
         self._reference_ids: list[int] = []  # by axis; empty while this peer does not listen
-        self.allowed_layouts = ONLY_STRIPES  # as in the trainer's latest plan
+        self.pace = PacePlan()  # of the trainer's latest plan
         self._next_round = 0
         self._usual_bits = BIT_WIDTHS[-1]
         self._lone_axes = set[int]()
@@ -97,7 +97,7 @@ class Listener:
             self._layout.whole_format(next(filter(self._has_room, BIT_WIDTHS))),
             self._reference_id(self._next_round),
             is_listening=True,
-            pace=PacePlan(allowed_layouts=self.allowed_layouts, interval_s=interval_s),
+            pace=self.pace._replace(interval_s=interval_s),
         )
         return Round(number=self._next_round, wait_s=max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * interval_s), plan=plan)
 

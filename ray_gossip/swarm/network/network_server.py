@@ -85,6 +85,7 @@ from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.network.transport import Transport
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
+from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import (
     BUILT_GENERATION,
     MAX_ADDRESSES,
@@ -297,7 +298,9 @@ class NetworkServer(Commands):
     async def enable_model_downloads(self) -> None:
         self._donor.shares_state = True
 
-    async def download(self, donors: Sequence[str], unaveraged_digest: str, axis: int | None) -> StateTransfer | str:
+    async def download(
+        self, donors: Sequence[str], unaveraged_digest: str, axis: int | None
+    ) -> StateTransfer | FailedDownload:
         download = self._new_download(OfferRequest(axis), unaveraged_digest)
         self._latest_donors = download.donors
         answer = await download.run(donors or [member.peer_id for member in await self.rank_donors()])

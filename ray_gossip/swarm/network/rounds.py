@@ -172,7 +172,7 @@ class RoundRunner:
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
         with self._lock:
             self._end_round()
-            self.listener.allowed_layouts = plan.pace.allowed_layouts
+            self.listener.pace = plan.pace
             self.listener.record_own_round(request.reference_ids, result)
             self._catch_up_if_behind(round)
             result.interval_multiplier = 1 if control is None else control.end_round()

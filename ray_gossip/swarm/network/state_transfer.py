@@ -31,6 +31,7 @@ from ray_gossip.swarm.network.downloader import (
     describe_download_error,
 )
 from ray_gossip.swarm.network.sections import Section, split_into_sections
+from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, SectionName, TensorInfo, TransferHeader
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
@@ -89,21 +90,21 @@ class ModelDownload:
         """That it holds so far."""
         return sum(each.section.num_bytes - sum(map(len, each.missing)) for each in self._downloads.values())
 
-    async def run(self, asked: Sequence[str]) -> StateTransfer | str:
-        """Returns the model of one of these peers, preferably a current one, or the reason why none sent any.
+    async def run(self, asked: Sequence[str]) -> StateTransfer | FailedDownload:
+        """Returns the model of one of these peers, preferably a current one.
 
         Raises:
             SwarmError: all of the peers average different tensors.
         """
         try:
             model = await self._try_donors(asked)
-            if isinstance(model, str) and self._has_seen_corruption:
+            if isinstance(model, FailedDownload) and self._has_seen_corruption:
                 model = await self._try_donors(asked)
             return model
         finally:
             await asyncio.gather(*map(self._release, {*self.donors}))
 
-    async def _try_donors(self, asked: Sequence[str]) -> StateTransfer | str:
+    async def _try_donors(self, asked: Sequence[str]) -> StateTransfer | FailedDownload:
         why = "no other peer was found"
         others = dict[str, SwarmError]()
         tries = [(peer_id, False) for peer_id in asked[:_CURRENT_ATTEMPTS]] if len(asked) > 1 else []
@@ -118,7 +119,7 @@ class ModelDownload:
 
         if others and others.keys() == {*asked}:
             raise next(iter(others.values()))
-        return why
+        return FailedDownload(why)
 
     async def _download_from(self, donor: str, *, accepts_stale: bool) -> StateTransfer:
         began_at = time.monotonic()

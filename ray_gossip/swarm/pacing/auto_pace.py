@@ -1,4 +1,4 @@
-"""Applies the rules of `gossip.steps=auto` to one peer's measurements: its interval, and whether waiting pays.
+"""Applies the rules of `gossip.steps=auto` to one peer's measurements: whether waiting pays.
 
 The swarm votes on whether each step waits for its own round (`mixing/pace.py`). If not, the mean comes at least one
 step late, and each further step costs more accuracy. So a peer waits after the next step, as long as that costs at most
@@ -17,7 +17,7 @@ from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.host import CpuUsage, Host
-from ray_gossip.swarm.pacing.round_timing import RoundTimer, min_work_s
+from ray_gossip.swarm.pacing.round_timing import RoundTimer
 from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting for late means
@@ -30,7 +30,7 @@ _TOLERATED_STEPS = 0.5  # with equal steps, peers wait this long for a mean befo
 
 
 class AutoPace:
-    """Chooses this peer's interval and its vote, and publishes what it needs from the swarm."""
+    """Chooses this peer's vote, and whether it waits for a late mean."""
 
     def __init__(
         self, gossip: GossipConfig, host: Host, timer: RoundTimer, planner: RoundPlanner, *, has_skewed_shards: bool
@@ -90,14 +90,6 @@ class AutoPace:
             self._pause = min(_MAX_PAUSE, 2 * self._pause)
             self._credit = _MAX_CREDIT
         return lost_s
-
-    def choose_interval(self, *, has_averaged: bool) -> None:
-        """Chooses this peer's interval, and asks the swarm for rarer rounds if they take too much of its time."""
-        own_s, swarm_s = self._host.own.min_interval_s, self._host.view.min_interval_s
-        self._timer.update_auto_interval(has_averaged=has_averaged, min_interval_s=swarm_s)
-        requested_s = self._timer.min_interval_to_request(own_s=own_s, swarm_s=swarm_s)
-        if requested_s != own_s:
-            self._host.update_record(min_interval_s=requested_s)
 
     def record_round(self, result: RoundResult, pace: Pace, *, began_at: int, lost_s: float) -> None:
         """Updates the budget and the vote.
@@ -174,7 +166,7 @@ class AutoPace:
             core_wait_s=timer.usual_core_wait_s,
             work_s=timer.usual_work_s,
             machine_s=(step_cpu_s + result.cpu_s) * peers_per_core,
-            slowest_work_s=min_work_s(view.min_interval_s),
+            slowest_work_s=timer.slowest_work_s,
             bit_s=bit_s if is_link_limit else 0.0,
         )
 

@@ -427,9 +427,10 @@ class Pacer:
         self.lag.record_members(self._host.view)
         self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
         worth = self.lag.worth(local_step, max_lag=self.max_lag)
+        pace = plan.pace._replace(slow_work_s=timer.slow_work_to_send(self.round.number))
         if not self.equal_steps.is_enabled:
             step_s = timer.usual_step_s if self.round.delay else 0.0
-            return plan._replace(worth=worth, pace=plan.pace._replace(step_s=step_s))
+            return plan._replace(worth=worth, pace=pace._replace(step_s=step_s))
 
         interval = int(timer.interval_before_round(timer.next_round))
         if self._is_auto and self.round.delay is None and not timer.is_waiting:
@@ -437,7 +438,7 @@ class Pacer:
         timer.fix_next_round(local_step + interval)  # until the group has agreed on one
         step = self.equal_steps.step_at(local_step)
         step_s = 2 * timer.usual_step_s if self.equal_steps.is_lagging else timer.usual_step_s
-        return plan._replace(worth=worth, pace=plan.pace._replace(step=step, interval_steps=interval, step_s=step_s))
+        return plan._replace(worth=worth, pace=pace._replace(step=step, interval_steps=interval, step_s=step_s))
 
     def end_round(self, result: RoundResult, local_step: int) -> None:
         """Records the result that the host has just applied."""
@@ -457,7 +458,8 @@ class Pacer:
             timer.groupmate_step_s = result.plan.pace.step_s if self.equal_steps.is_enabled or round.delay else 0.0
         if self._is_auto:
             self._is_idle = self._may_idle(result)
-            self._auto.choose_interval(has_averaged=not self._is_idle)
+            timer.record_slow_work(result.round, result.plan.pace.slow_work_s if result.plan else 0.0)
+            timer.update_auto_interval(has_averaged=not self._is_idle)
         timer.end_round(
             result.round,
             interval_multiplier=result.interval_multiplier,

@@ -9,10 +9,11 @@ from collections import deque
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Causes, Code, cause_codes
 from ray_gossip.mixing.pace import auto_interval
-from ray_gossip.swarm.protocol.members import MAX_MIN_INTERVAL_S
+from ray_gossip.swarm.protocol.round_plan import MAX_WORK_S
 
 _MAX_WORK_SHARE = 0.3  # of a peer's time, for rounds; above WORK_BUDGET, so that only slower peers ask for fewer
-_TOLERANCE = 1.2  # the factor by which a peer's need changes before it tells the whole swarm
+_SLOW_WORK_SHARE = 0.36  # with a round at each step; above it, a peer asks for fewer
+_RELAY_ROUNDS = 4  # within which a report crosses the axes of a grid
 _IDLE_INTERVAL = 16  # local steps between rounds while they find nobody to average with
 _RECENT_ROUNDS = 16
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
@@ -48,6 +49,7 @@ class RoundTimer:
         self.usual_step_s = 0.0  # the median of recent local steps
         self.usual_core_wait_s = 0.0  # the part of it in which a step waits for a core
         self.usual_work_s = 0.0  # the median time that the device has worked on recent rounds
+        self._slow_work_s = deque[tuple[int, float]](maxlen=_RELAY_ROUNDS)  # with the number of each round
         self._matchmakings_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
         self.allreduces_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
         self.groupmate_step_s = 0.0  # of the slowest groupmate, if steps wait for it: with equal steps or a delay
@@ -176,17 +178,18 @@ class RoundTimer:
         """The usual step of this peer, or of a slower groupmate for which its steps wait."""
         return max(self.usual_step_s, self.groupmate_step_s)
 
-    def update_auto_interval(self, *, has_averaged: bool, min_interval_s: float = 0.0) -> None:
+    def update_auto_interval(self, *, has_averaged: bool) -> None:
         """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody.
 
-        Args:
-            min_interval_s: the swarm's. This peer's rounds call all members, so it spaces them as the slowest needs.
+        This peer's rounds call all members, so it spaces them as the slowest needs.
         """
         if self._work_s and self.usual_step_s > 0.0:
             wanted = auto_interval(
                 step_s=self.usual_step_s, work_s=self.usual_work_s, core_wait_s=self.usual_core_wait_s
             )
-            wanted = max(wanted, math.ceil((min_interval_s - self.usual_work_s) / self.usual_step_s))
+            wanted = max(
+                wanted, math.ceil((self.slowest_work_s / _MAX_WORK_SHARE - self.usual_work_s) / self.usual_step_s)
+            )
             wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
             self.auto_interval = min(wanted, 2 * self.auto_interval)  # the first rounds are the slowest
 
@@ -195,11 +198,27 @@ class RoundTimer:
         self.auto_interval = 1
         self.follow_calls()
 
-    def min_interval_to_request(self, *, own_s: float, swarm_s: float) -> float:
-        """Returns the `min_interval_s` for this peer's record, given the present one and the swarm's."""
-        needed_s = min(MAX_MIN_INTERVAL_S, self.usual_work_s / _MAX_WORK_SHARE)
-        granted_s = max(own_s, swarm_s, self.usual_step_s + self.usual_work_s)  # it begins one round a step at most
-        return own_s if own_s / _TOLERANCE <= needed_s <= granted_s * _TOLERANCE else needed_s
+    def record_slow_work(self, round: int, slow_work_s: float) -> None:
+        """Records the `PacePlan.slow_work_s` on which a group has agreed."""
+        self._slow_work_s.append((round, slow_work_s))
+
+    @property
+    def slowest_work_s(self) -> float:
+        """The longest work on a round that recent groups have reported, or 0 if all members can afford each step."""
+        return max([seconds for _, seconds in self._slow_work_s], default=0.0)
+
+    def slow_work_to_send(self, round: int) -> float:
+        """Returns the `PacePlan.slow_work_s` for a round.
+
+        Members pass on what they have heard, so it reaches all groups of a grid. They begin anew after a few rounds, or
+        a report would outlast its cause.
+        """
+        work_s = min(MAX_WORK_S, self.usual_work_s)
+        is_slow = work_s > _SLOW_WORK_SHARE * (self.usual_step_s + work_s)
+        heard = [
+            seconds for earlier, seconds in self._slow_work_s if earlier // _RELAY_ROUNDS == round // _RELAY_ROUNDS
+        ]
+        return max([work_s if is_slow else 0.0, *heard])
 
     @property
     def interval_s(self) -> float:
@@ -228,11 +247,6 @@ class RoundTimer:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + (1 + delay) * self.slowest_step_s
         quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
-
-
-def min_work_s(min_interval_s: float) -> float:
-    """Returns how long a member that requests this `min_interval_s` works on a round, at least."""
-    return min_interval_s * _MAX_WORK_SHARE / _TOLERANCE
 
 
 def busy_after_s(usual_step_s: float) -> float:

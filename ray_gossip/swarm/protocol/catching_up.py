@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.swarm.protocol.answer_log import FEW_ANSWERS
@@ -29,6 +29,12 @@ _RETURNING_ROUNDS = 32  # after these, its donors may be gone
 _POLL_S = 0.1
 
 
+class FailedDownload(NamedTuple):
+    """The result of a download for which no donor has sent a model. A later one may succeed."""
+
+    reason: str
+
+
 class Transfers(Protocol):
     """The I/O of catching up. What arrives is stored for the trainer, like the answers to which it has listened."""
 
@@ -38,8 +44,8 @@ class Transfers(Protocol):
     async def fetch_answers(self, donors: Sequence[str], axis: int, answers: Sequence[AnswerInfo]) -> bool:
         """Returns whether all have arrived."""
 
-    async def fetch_reference(self, donors: Sequence[str], axis: int) -> int | str:
-        """Returns the id of the reference that has arrived, or the reason why none has."""
+    async def fetch_reference(self, donors: Sequence[str], axis: int) -> int | FailedDownload:
+        """Returns the id of the reference that has arrived."""
 
     async def sleep(self, seconds: float) -> None: ...
 
@@ -126,8 +132,8 @@ class CatchUp:
         for each in lacking:
             self._num_downloads[each] += 1
             arrived = await self._transfers.fetch_reference(self._live_donors(each), each)
-            if isinstance(arrived, str):
-                self._problem = arrived
+            if isinstance(arrived, FailedDownload):
+                self._problem = arrived.reason
             else:
                 self._reference_ids[each] = arrived
         await self._follow()

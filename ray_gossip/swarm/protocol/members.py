@@ -17,7 +17,6 @@ from ray_gossip.mixing.worth import NO_MAX_LAG, Worth
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MAX_ADDRESSES = 16  # of one peer
 MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
-MAX_MIN_INTERVAL_S = 600.0  # the most that one member can ask the swarm to leave between two rounds
 # Peers average only within a *generation* of the weights. From 1 on, the loop numbers them: `start_generation`.
 BUILT_GENERATION = -1  # the swarm began with the weights that its scripts had built
 LOADED_GENERATION = 0  # it began with saved weights, which replace the built ones
@@ -100,7 +99,6 @@ class Member(NamedTuple):
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
     generation: Generation = BUILT_GENERATION  # of its weights
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
-    min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
     pace: Pace = Pace()  # its vote on whether steps wait for their rounds
     max_pause_s: Annotated[float, Field(ge=0)] = 0.0  # for which others wait to keep their steps equal to its own
     is_paused: bool = False  # it hangs or waits for the others, so their steps must not wait for it
@@ -169,11 +167,6 @@ class MembershipView:
         if len(self.training) == len(self.members):
             return self.training
         return tuple(member for member in self.members if member.is_training or 0 <= round <= member.last_round)
-
-    @cached_property
-    def min_interval_s(self) -> float:
-        """The time between two rounds that all training members can afford, for `gossip.steps=auto`."""
-        return max((member.min_interval_s for member in self.training), default=0.0)
 
     @cached_property
     def num_training_by_node(self) -> Counter[str]:

@@ -30,6 +30,7 @@ from ray_gossip.swarm.protocol.members import (
 )
 from ray_gossip.swarm.protocol.round_plan import (
     MAX_LAYOUTS,
+    MAX_WORK_S,
     NO_REFERENCE,
     ROUND_KINDS,
     GradientPlan,
@@ -54,7 +55,7 @@ _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
 _PROPOSAL = struct.Struct("<5QIq")  # without its plan
-_PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBdQId q??? x")  # aligned for the float32 that follows
+_PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBddQId q??? x")  # aligned for the float32 that follows
 _GRADIENT_PLAN = struct.Struct("<QQq I?? xx")  # follows in a round of gradients
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size + _PLAN.size  # in a standing group, without a sample of updates
 
@@ -378,6 +379,7 @@ def _is_in_range(plan: RoundPlan) -> bool:
     has_stripes = format.first_stripe < MAX_FRAGMENTS >= format.num_stripes > 0 and 0 < format.share <= 1
     has_counts = max(*format.second_moments, *plan.worth, pace.step, history.trained_ms, history.round) < 2**53
     has_pace = 0 <= pace.bit_budget <= 32 and 0 <= pace.interval_s < math.inf and 0 <= pace.step_s < math.inf
+    has_pace &= 0 <= pace.slow_work_s <= MAX_WORK_S
     has_layout = format.layout < MAX_LAYOUTS and format.side < 2
     return format.bits in BIT_WIDTHS and has_layout and has_stripes and has_counts and has_pace
 

@@ -1,6 +1,7 @@
 """Peers of any speed meet in their rounds, and lose little when one of them is late."""
 
 import itertools
+import time
 
 import pytest
 
@@ -137,3 +138,25 @@ def test_group_of_slow_peers_learns_of_rounds_from_its_neighbours():
     training = Training([0.1, 0.1, 0.5, 0.5], steps=20, group_size=2)
     training.run(21)
     assert sum(each.group == (2, 3) for each in training.trainers[2].reports) >= 4
+
+
+@pytest.mark.parametrize("group_size", [2, slow(8)])
+@simulated
+def test_all_groups_keep_rounds_rare_while_the_arithmetic_of_one_peer_is_slow(group_size):
+    training = Training([0.1] * 8, group_size=group_size)
+    exchange = training.trainers[5].peer.runtime.call_on_rank_zero(lambda client: client.engine.exchange)
+    encode = exchange.encode
+    exchange.encode = lambda *arguments: time.sleep(0.6) or encode(*arguments)
+
+    def longest_and_shortest_interval(for_s):
+        since_s = training.now_s
+        training.run(for_s)
+        counts = [len(each.reports_since(since_s)) for each in training.living]
+        return for_s / min(counts), for_s / max(counts)
+
+    training.run(30)
+    assert longest_and_shortest_interval(20) == pytest.approx((0.6 / 0.3, 0.6 / 0.3), rel=0.25)
+
+    training.machines[5].kill()
+    training.run(20)
+    assert longest_and_shortest_interval(3)[0] < 0.2

@@ -3,6 +3,8 @@
 import subprocess
 import time
 
+import pytest
+
 from ray_gossip.system import waiting
 from ray_gossip.system.forking.launcher import start_server
 
@@ -12,11 +14,11 @@ def test_suspension_does_not_use_up_a_deadline():
 
     def wait(slice_s):
         slices_s.append(slice_s)
-        time.sleep(1.2 if len(slices_s) == 1 else 0)
+        time.sleep(1.2 if len(slices_s) == 1 else slice_s)
         return False
 
     assert not waiting.wait_while_awake(wait, within_s=1.1)
-    assert slices_s == [0.55, 0.55]
+    assert slices_s == [1.0, pytest.approx(0.1)]
 
 
 def test_process_that_does_not_end_is_logged_and_left(monkeypatch, caplog):

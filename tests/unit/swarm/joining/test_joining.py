@@ -15,6 +15,7 @@ from ray_gossip.swarm.joining.joiner import SwarmJoiner
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError
+from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import MembershipView, SwarmProgress
 from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.members import member
@@ -86,7 +87,7 @@ def test_initial_model_comes_from_next_peer_if_donor_dies(others):
         MembershipView((first, *others, own)),
         "done",
         after_death,
-        "it cannot be reached",
+        FailedDownload("it cannot be reached"),
         given,
         "done",
     ]

@@ -17,6 +17,7 @@ from ray_gossip.swarm.network.download_channels import DownloadChannels
 from ray_gossip.swarm.network.downloader import Downloader
 from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
+from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, PartRequest, from_wire
 from tests.unit.fake_network import answered
 from tests.unit.members import joined_peer, member
@@ -108,4 +109,5 @@ def download(*stubs, axis=None, is_whole=True, downloader=None, **options):
     """Asks the stubs in their order. Returns a model, or the reason why none has arrived."""
     defaults = {"own_id": RECEIVER, "own_state": torch.full([stubs[0].layout.size], -7.0), "layout_digest": ""}
     running = ModelDownload(downloader or downloader_for(*stubs), OfferRequest(axis, is_whole), **defaults | options)
-    return asyncio.run(running.run([str(index) for index in range(len(stubs))]))
+    model = asyncio.run(running.run([str(index) for index in range(len(stubs))]))
+    return model.reason if isinstance(model, FailedDownload) else model

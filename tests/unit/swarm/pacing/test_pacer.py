@@ -245,13 +245,13 @@ def test_interval_with_equal_steps_covers_the_allreduce(allreduce_s, slowest_ste
 
 def test_peer_asks_for_rarer_rounds_and_respects_such_requests():
     host = ScriptedHost()
-    host.view = MembershipView((host.view.members[0]._replace(min_interval_s=0.75),))
+    host.agreed = {"slow_work_s": 0.225}
     host.train(40)
-    assert (host.pacer.round.interval_steps, host.own.min_interval_s) == (8, 0)
+    assert host.pacer.round.interval_steps == 8
     for _ in range(16):
         host.pacer.timer.record_round_work(0.6)
     host.train(8)
-    assert host.own.min_interval_s == pytest.approx(2.0)
+    assert host.plan.pace.slow_work_s == 0.6
 
 
 # Listening, devices and the end.
@@ -335,7 +335,7 @@ def test_peer_waits_after_the_next_step_only_with_a_round_at_every_step_and_for_
     host.train(9)
     host.allreduce_s = 0.55
     assert [host.train() for _ in range(3)] == [STEP_S, 0, 0]
-    host.view = MembershipView((host.view.members[0]._replace(min_interval_s=0.35),))
+    host.agreed = {"slow_work_s": 0.105}
     host.allreduce_s = 0.105
     host.train(5)
     assert host.train(30) == 0
@@ -344,7 +344,7 @@ def test_peer_waits_after_the_next_step_only_with_a_round_at_every_step_and_for_
 def test_automatic_interval_grows_beyond_a_fixed_delay_but_not_for_a_slow_link():
     host = ScriptedHost("fixed", delay=2)
     host.allreduce_s = 5.0
-    host.view = MembershipView((host.view.members[0]._replace(min_interval_s=0.75),))
+    host.agreed = {"slow_work_s": 0.225}
     host.train(50)
     assert (host.pacer.round.interval_steps, host.delays[-1]) == (8, 2)
 
@@ -370,9 +370,9 @@ def test_voter_learns_what_the_peers_of_a_machine_need_of_its_cores(monkeypatch,
     monkeypatch.setattr(PaceVoter, "record_round", lambda self, *arguments: calls.append(arguments))
     host = ScriptedHost(group_size=3)
     host.cpu_usage, host.needs_gain = lambda: CpuUsage(0.05 * host.local_step, 0.0, 1), lambda: True
-    far = host.view.members[0]._replace(peer_index=3, node="far", min_interval_s=0.38)
+    far = host.view.members[0]._replace(peer_index=3, node="far")
     host.view = MembershipView((*host.view.members, far, far._replace(peer_index=4, is_done=True)))
-    host.allreduce_s, host.agreed = 0.04, {"bits": 8, "num_stripes": 2, "share": 0.5}
+    host.allreduce_s, host.agreed = 0.04, {"bits": 8, "num_stripes": 2, "share": 0.5, "slow_work_s": 0.095}
     for _ in range(30):
         host.result = {"cpu_s": network_cpu_s, "fragment_share": 0.5}
         host.train()

@@ -117,35 +117,35 @@ def timer_with(*, step_s, work_s):
     return pace
 
 
-@pytest.mark.parametrize(
-    ("work_s", "own_s", "swarm_s", "requested_s"),
-    [
-        pytest.param(0.04, 0.0, 0.0, 0.0, id="can afford a round at each step"),
-        pytest.param(0.6, 0.0, 0.0, 2.0, id="slow"),
-        pytest.param(0.6, 0.0, 3.0, 0.0, id="another is slower"),
-        pytest.param(0.66, 2.0, 0.0, 2.0, id="a little slower, before its view shows the request"),
-        pytest.param(0.54, 2.0, 2.0, 2.0, id="a little faster"),
-        pytest.param(0.003, 2.0, 2.0, 0.01, id="fast again"),
-        pytest.param(300.0, 0.0, 0.0, 600.0, id="the most that a record holds"),
-    ],
-)
-def test_peer_requests_interval_in_which_rounds_take_three_tenths_of_its_time(work_s, own_s, swarm_s, requested_s):
-    pace = timer_with(step_s=0.1, work_s=work_s)
-    assert pace.min_interval_to_request(own_s=own_s, swarm_s=swarm_s) == pytest.approx(requested_s)
+@pytest.mark.parametrize(("work_s", "sent_s"), [(0.04, 0.0), (0.6, 0.6), (300.0, 180.0)])
+def test_peer_reports_its_work_if_it_cannot_afford_a_round_at_each_step(work_s, sent_s):
+    assert timer_with(step_s=0.1, work_s=work_s).slow_work_to_send(0) == sent_s
+
+
+def test_report_of_slow_work_is_passed_on_but_does_not_outlast_its_cause():
+    pace, sent, respected = timer_with(step_s=0.1, work_s=0.01), [], []
+    pace.record_slow_work(1, 0.6)
+    for round in range(2, 9):
+        sent.append(pace.slow_work_to_send(round))
+        pace.record_slow_work(round, sent[-1])
+        respected.append(pace.slowest_work_s)
+    assert (sent, respected) == ([0.6] * 2 + [0] * 5, [0.6] * 5 + [0] * 2)
 
 
 @pytest.mark.parametrize("work_s", [0.01, 0.05, 0.06, 0.1, 0.25, 3.0])
 def test_request_of_an_equal_peer_does_not_lengthen_interval(work_s):
     pace = timer_with(step_s=0.1, work_s=work_s)
-    for _ in range(10):
-        pace.update_auto_interval(has_averaged=True, min_interval_s=pace.min_interval_to_request(own_s=0, swarm_s=0))
+    for round in range(10):
+        pace.record_slow_work(round, pace.slow_work_to_send(round))
+        pace.update_auto_interval(has_averaged=True)
     assert pace.auto_interval == interval_after(10, work_s=work_s, step_s=0.1)
 
 
 def test_automatic_interval_follows_request_of_another_peer():
     pace, intervals = timer_with(step_s=0.1, work_s=0.01), []
-    for min_interval_s in (2.0, 2.0, 2.0, 2.0, 2.0, 0.0):
-        pace.update_auto_interval(has_averaged=True, min_interval_s=min_interval_s)
+    for round, work_s in enumerate((0.6, 0.6, 0.0, 0.0, 0.0, 0.0)):
+        pace.record_slow_work(round, work_s)
+        pace.update_auto_interval(has_averaged=True)
         intervals.append(pace.auto_interval)
     assert intervals == [4, 8, 16, 20, 20, 1]
 

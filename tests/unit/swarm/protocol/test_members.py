@@ -76,11 +76,11 @@ def test_swarm_follows_the_median_vote_of_those_that_train():
     assert pace_of(4) == 0, "a peer that is alone has nothing to wait for"
 
 
-def test_swarm_leaves_the_longest_interval_that_a_member_needs():
-    members = member("A", 0, min_interval_s=0.5), member("B", 1, min_interval_s=2.0), member("C", 2)
-    finished = member("D", 3, min_interval_s=9.0, max_pause_s=9.0, is_done=True)
+def test_view_leaves_out_members_that_have_finished():
+    members = member("A", 0), member("B", 1), member("C", 2)
+    finished = member("D", 3, max_pause_s=9.0, is_done=True)
     view = MembershipView((*members, finished))
-    assert (view.min_interval_s, view.has_equal_steps, view.find_training(3)) == (2.0, False, None)
+    assert (view.has_equal_steps, view.find_training(3)) == (False, None)
     assert view.num_training_by_node == {"": 3}
     assert view.training_in_round(-1) == members
     assert len(MembershipView((*members, finished._replace(status="left", last_round=4))).training_in_round(4)) == 4
