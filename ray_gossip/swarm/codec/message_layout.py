@@ -1,10 +1,14 @@
 """The interface of a message's *layout*, which says what values of the model its blocks stand for.
 
-The blocks of any message form a table, uint8 [num_rows, num_stripes, block_bytes]. The network process averages that
-table without knowing its layout. If the members send different numbers of stripes, it takes the first ones of each.
+The blocks of any message form a table, uint8 [num_rows, num_stripes, block_bytes], which the network process
+averages. If the members send different numbers of stripes, it takes the first ones of each.
 
-Stripes of the parameters are the layout that always works. Any other is used only by a lasting group with a complete
-reference, whose members are not sharded. To add one, subclass `MessageLayout` and list it in `layouts/__init__.py`.
+Stripes of the parameters are the layout that always works. To add another, subclass `MessageLayout` and list it in
+`layouts/__init__.py`. Rounds treat all others alike:
+
+- They need a lasting group with a complete reference, no outer momentum, and no sharded member.
+- They have four bits for each value. Their mean is rounded at random, and leaves no residual.
+- They count as a whole round for the gain, and an outdated model takes the reference instead of waiting for them.
 """
 
 from __future__ import annotations
@@ -29,9 +33,9 @@ class FormatRequest(NamedTuple):
     """What a message may cost, and what the members of its group have in common."""
 
     kind: RoundKind
-    budget: float  # bits for each parameter of the model. 0 asks for the smallest message
+    budget: float  # bits for each parameter of the model. More makes the round late; 0 asks for the smallest
     fewest_bits: int  # for each value that is sent
-    turn: int  # counts the rounds of the group
+    turn: int  # counts the rounds of the group, including exact ones
     reference: Reference | None
 
 
@@ -42,7 +46,7 @@ class SentMessage(NamedTuple):
     format: MessageFormat
     blocks: Tensor
     alpha: float
-    # Changes a move in place, given its rows and stripes. Outer momentum needs that, and so allows only stripes.
+    # Changes a move in place, given its rows and stripes. Only stripes get it, for outer momentum.
     adjust: Callable[[Tensor, tuple[slice, slice]], None] | None = None
 
 
@@ -102,4 +106,8 @@ class MessageLayout(ABC):
     def add_to_vector(
         model: BlockLayout, values: Tensor, basis: BasisSource, format: MessageFormat, answer: Tensor
     ) -> BasisSource:
-        """Moves a reference that is one vector in host memory, to the same bits as `apply`. Returns its next basis."""
+        """Moves a reference to the same bits as `apply`. Here it is one vector in host memory, without padding.
+
+        Returns:
+            The reference's next basis, which is `basis` itself unless the layout uses one.
+        """

@@ -130,6 +130,8 @@ class RoundPlanner:
         self._model = model
         self._layouts = layouts
         self._allowed_layouts = sum(each.is_allowed(gossip, model) << index for index, each in enumerate(layouts))
+        if gossip.outer != "none":
+            self._allowed_layouts = ONLY_STRIPES
         self.num_parameters = model.num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round

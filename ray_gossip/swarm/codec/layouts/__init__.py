@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from ray_gossip.mixing.bit_budget import LOW_RANK_BITS
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.layouts.low_rank import LowRankLayout
 from ray_gossip.swarm.codec.layouts.stripes import StripeLayout
@@ -18,6 +19,7 @@ LAYOUTS: tuple[type[MessageLayout], ...] = (StripeLayout, LowRankLayout)
 def can_hold(model: BlockLayout, format: MessageFormat) -> bool:
     """Returns whether another peer's format describes a message of this model."""
     is_valid = format.layout < len(LAYOUTS) and LAYOUTS[format.layout].is_valid(model, format)
+    is_valid &= format.is_striped or format.bits == LOW_RANK_BITS
     return is_valid and model.message_bytes(format) <= model.max_message_bytes(format.bits)
 
 

@@ -114,12 +114,8 @@ class LowRankLayout(MessageLayout):
 
     @staticmethod
     def is_valid(model: BlockLayout, format: MessageFormat) -> bool:
-        expected = LOW_RANK_BITS, model.tiles.num_rows(format.side), 0
-        return (
-            format.bits,
-            format.num_rows,
-            format.first_stripe,
-        ) == expected and format.num_stripes <= model.tiles.max_rank
+        has_rows = format.num_rows == model.tiles.num_rows(format.side)
+        return has_rows and not format.first_stripe and format.num_stripes <= model.tiles.max_rank
 
     def encode(
         self, parameters: Sequence[Tensor], reference: Reference | None, format: MessageFormat, round: int, out: Tensor
