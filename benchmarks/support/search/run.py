@@ -82,6 +82,7 @@ class Peer:
     duties: list[Callable[[TracedModel], object]] = field(default_factory=list)  # before its next step
     loads_after_join: bool = False
     is_late_for_rewind_s: float = 0.0
+    local_step: int = 0
     saved: dict[str, Any] | None = None
 
     joined_s: float = math.inf
@@ -124,6 +125,7 @@ class Run:
         self._targets = torch.randn(7, 64, 128)
         self._rewind_at = math.inf  # a share of the work
         self._is_saving = False
+        self._save_at = 0  # the first local step after which peers save
         self._num_pending = len(scenario.events)
 
         is_shared = scenario.work == "shared" and scenario.mode == "weights"
@@ -161,7 +163,8 @@ class Run:
                 for samples in self._batches(peer):
                     self._prepare_step(own, peer)
                     self._take_step(own, peer, [tracing, optimizer], samples)
-                    if self._is_saving:
+                    own.local_step = peer.local_step
+                    if self._is_saving and own.local_step >= self._save_at:
                         own.saved = peer.state_dict()
                         time.sleep(MAX_RUN_S)
                 own.finished_s = self.swarm.now_s
@@ -368,6 +371,8 @@ class Run:
         if self._is_saving or len(self._training_peers()) < self.num_needed:
             return
         self._is_saving = True
+        if self.scenario.mode == "gradients":  # a peer that has begun the next step needs the others for it
+            self._save_at = 1 + max(each.local_step for each in self._training_peers())
         self.swarm.wait_until(lambda: all(each.saved for each in self._training_peers()), within_s=60.0)
         resumed = [each for each in self._training_peers() if each.saved]
         for machine in self.swarm.running:
