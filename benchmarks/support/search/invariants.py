@@ -118,6 +118,8 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
         others = [each for each in run.peers if each is not peer and each.steps and each.finished_s > peer.ended_s]
         healthy = {*others} - {each for nan in _disturbances(run, ["NaN"], since_s) for each in nan.peers}
         healthy -= {each for each in healthy if each.machine.was_killed or each.machine.error}
+        generation = peer.steps[-1].generation if peer.steps else -1  # it must not take weights that it has discarded
+        healthy = {each for each in healthy if _generation_at(each, peer.ended_s) >= generation}
         return not healthy or bool(_disturbances(run, _SEPARATING, since_s, peer.ended_s))
 
     if "for a group of at least" in str(error):  # too few are left for the quorum
@@ -127,6 +129,10 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
         return "too late" in str(error) and not peer.is_founder
     is_late = any(each.finished_s < peer.ended_s for each in run.peers)
     return is_late or bool(_disturbances(run, _SEPARATING + _DEATHS, peer.started_s - _SETTLE_S, peer.ended_s))
+
+
+def _generation_at(peer: Peer, at_s: float) -> int:
+    return max((step.generation for step in peer.steps if step.at_s <= at_s), default=-1)
 
 
 def _check_recovery(run: Run) -> Iterator[str]:
