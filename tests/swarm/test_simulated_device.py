@@ -18,8 +18,8 @@ from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
 from ray_gossip.host.worker import Worker
 from ray_gossip.state.tensors.drift import DriftCheck
+from ray_gossip.state.tensors.flat_tensors import JoinedVectors
 from ray_gossip.state.tensors.model_state import ModelState
-from ray_gossip.swarm.codec import codec
 from tests import simulated_device
 from tests.fork_server import kept_fork_server
 from tests.swarm.workers import RUN_S, only, run, start_workers
@@ -40,8 +40,8 @@ def on_device():
 
 def plant_fault(_):
     """Makes each round read the parameters to the CPU, in this process."""
-    read = codec.JoinedVectors.read
-    codec.JoinedVectors.read = lambda *arguments, **options: read(*arguments, **options).cpu()
+    read = JoinedVectors.read
+    JoinedVectors.read = lambda *arguments, **options: read(*arguments, **options).cpu()
 
 
 def make_classifier():
