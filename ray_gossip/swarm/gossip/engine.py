@@ -427,6 +427,7 @@ class GossipEngine(PeerEngine):
 
     def _replace_diverged_model(self, why: str) -> None:
         self.joiner.restore_from_peer(why)
+        self.snapshot.capture(self._latest_step)  # at the donor's step, a copy for another peer would get a wrong age
         # The residuals are rounding errors of the diverged model, so they would spoil the next mean.
         self.pacer.record_missed_rounds(self.host.restart_averaging())
         self.pacer.lag.set_worth(self._downloaded_worth, self._latest_step)

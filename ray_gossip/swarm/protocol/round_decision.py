@@ -49,7 +49,7 @@ def decide_round(
         absent: why scheduled members are not in the group.
     """
     has_one_reference = len({plan.reference_id for plan in formed.plans.values()}) == 1
-    group = formed if has_one_reference else _keep_holders(formed)
+    group = formed if has_one_reference or _awaits_holders(formed, absent) else _keep_holders(formed)
     catching_up = [member for member in formed.plans if member not in group.plans]
     outdated = _find_outdated(group.plans)
     agreed = _agree_on_plan(group, outdated)
@@ -59,6 +59,8 @@ def decide_round(
         obstacle = ()
     elif not (has_one_reference or catching_up) and agreed.is_lasting and _may_be_back_soon(absent):
         obstacle = absent  # they may hold one of the references, so nobody must drop its own yet
+    elif _awaits_holders(group, absent):
+        obstacle = (Cause(Code.CATCHING_UP),)
     elif misfit := _find_misfit(group, agreed.format, can_hold):
         obstacle = (Cause(misfit),)
     return RoundDecision(group, agreed, outdated, catching_up, obstacle)
@@ -73,7 +75,7 @@ def _keep_holders(group: Group) -> Group:
     recoveries = [plan.recovery for plan in group.plans.values()]
     plans = [plan for plan in group.plans.values() if plan.is_lasting and plan.reference_id > NO_REFERENCE]
     is_new_group = 2 * sum(each.has_new_grid for each in recoveries) > len(recoveries)
-    if not plans or is_new_group or _are_all_returning(group) or any(each.asks_to_rebuild for each in recoveries):
+    if not plans or is_new_group or any(each.asks_to_rebuild for each in recoveries):
         return group
 
     def supporters(candidate: RoundPlan) -> list[RoundPlan]:
@@ -155,9 +157,6 @@ def _agree_on_format(sent: Sequence[MessageFormat], of_all: Sequence[MessageForm
 
 def _find_misfit(group: Group, agreed: MessageFormat, can_hold: Callable[[MessageFormat], bool]) -> Code | None:
     """Returns why the members' messages cannot give a mean in the agreed format, if they cannot."""
-    if _are_all_returning(group):
-        return Code.CATCHING_UP
-
     plans = group.plans.values()
     has_one_origin = len({(plan.format.kind, plan.reference_id) for plan in plans}) == 1
     has_listener = any(plan.is_listening for plan in plans)
@@ -171,9 +170,9 @@ def _find_misfit(group: Group, agreed: MessageFormat, can_hold: Callable[[Messag
     return None if has_agreed_stripes and all(map(can_hold, sent)) else Code.NEW_REFERENCE
 
 
-def _are_all_returning(group: Group) -> bool:
-    """Such members must not average with each other; see `CatchUp.describe`."""
-    return all(plan.recovery.is_returning for plan in group.plans.values())
+def _awaits_holders(group: Group, absent: Causes) -> bool:
+    """Returns whether the absent members may have met without these, which all return; see `CatchUp.describe`."""
+    return bool(absent) and all(plan.recovery.is_returning for plan in group.plans.values())
 
 
 def _may_be_back_soon(absent: Causes) -> bool:

@@ -272,3 +272,23 @@ def test_peer_that_only_hears_of_crashes_lets_the_survivors_report_averaged():
     settings |= {"optimizer": "Adam", "speeds": 3, "links": "slow", "latency": "far", "slow_mbit_per_s": 4.0}
     steps_s = (0.728, 0.714, 1.407, 1.31, 1.397, 0.787, 1.476, 0.847, 1.56, 0.592, 0.915, 0.52)
     assert violations(Scenario(peers=12, events=events, steps_s=steps_s, **settings), seed=5423) == []
+
+
+def test_model_that_a_restored_peer_passes_on_keeps_its_age():
+    events = (
+        Event("rewind", "majority", "any", 9.12, 15.0, victims=(7, 1, 2, 3, 5), with_machine=True),
+        Event("NaN", "minority", "any", 11.56, 25.0, victims=(4, 3, 5, 6)),
+        Event("NaN", "majority", "any", 19.73, 25.0, victims=(7, 4, 1, 6, 3, 2, 5), with_machine=True),
+    )
+    settings = {"message": "4bit", "pace": "outer momentum", "optimizer": "Adam", "latency": "far"}
+    assert violations(Scenario(peers=8, events=events, steps_s=(1.04,) * 8, **settings), seed=6367) == []
+
+
+def test_group_averages_although_all_its_members_have_just_caught_up():
+    events = (
+        Event("replacement", "majority", "last messages", 5.48, 2.0, victims=(0, 2, 3, 1), with_machine=True),
+        Event("cut of a pair", "minority", "end", 22.65, 25.0, victims=(4, 0), with_machine=True),
+        Event("broken connection", "minority", "any", 23.27, 2.0, victims=(4, 2), with_machine=True),
+    )
+    settings = {"alpha": 0.5, "message": "low rank", "pace": "interval", "work": "equal steps"}
+    assert violations(Scenario(peers=5, events=events, steps_s=(0.65,) * 5, **settings), seed=6568) == []
