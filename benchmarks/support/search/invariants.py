@@ -175,7 +175,8 @@ def _check_late_drops(run: Run) -> Iterator[str]:
     """A peer that was outdated soon counts again. A very slow one may be outdated now and then, but not for good."""
     if run.scenario.groups == "listed" and run.scenario.speeds > 3:  # see docs/limits.md
         return
-    allowed_s = _OUTDATED_S + 8 * max(run.scenario.steps_s)
+    interval_s = run.scenario.config["gossip"].get("steps", 1) * max(run.scenario.steps_s)
+    allowed_s = _OUTDATED_S + 8 * interval_s  # with fragments, it takes the mean in several rounds
     for peer in _survivors(run):
         drops_s = [line.at_s for line in _lines_of(run, peer) if _reported_s(line)]
         late_s = [at_s for at_s in drops_s if _last_fault_s(run, at_s) + allowed_s < at_s < _first_end_s(run)]
@@ -348,10 +349,12 @@ def _check_work_beside_sleepers(run: Run, dropped_s: Tensor) -> Iterator[str]:
         first, last = (max(0, int((each - run.first_step_s) / SLOT_S)) for each in (freeze.began_s, freeze.ended_s))
         # The sleepers train for an interval before they meet it, and together that may be more.
         until_round_s = run.scenario.config["gossip"].get("steps", 1) * sum(each.step_s for each in freeze.peers)
+        # Below the minimum, each of the others trains alone, and may then drop its work for that of another.
+        are_apart = 1 < run.scenario.peers - len(freeze.peers) < (run.scenario.min_group_size or 0)
         for peer in _survivors(run):
             lost_s = float(dropped_s[peer.row, first : last + 1].sum())
             is_awake = peer.is_founder and not any(peer in each.peers for each in pauses)
-            if nearby == [freeze] and is_awake and lost_s > max(SLOT_S + peer.step_s, until_round_s):
+            if nearby == [freeze] and is_awake and not are_apart and lost_s > max(SLOT_S + peer.step_s, until_round_s):
                 yield f"lost work: {peer} has dropped {lost_s:.0f} s of training for peers that slept"
 
 

@@ -37,8 +37,8 @@ class TrainingTime:
 
         # Sums of its laps:
         self._num_steps = self._total_ms = 0
-        self._shared_ms = 0  # until its latest mean
-        self._shared_ms_by_lost_member: dict[int, int] = {}  # the same when it lost the peer with this index
+        self._shared_ms = deque([0], maxlen=_ROUNDS_TO_REUNITE)  # until each of its latest means
+        self._shared_ms_by_lost_member: dict[int, int] = {}  # the latest when it lost the peer with this index
         self._shared_ms_by_groupmate: dict[int, int] = {}  # the same at its latest mean with that peer
         self._num_rounds_since_return = Counter[int]()
         self._unreported_ms = self._reported_ms = 0
@@ -84,10 +84,13 @@ class TrainingTime:
         return self._shared_ms_by_lost_member.keys()
 
     def unshared_ms(self, *, present: Callable[[int], object]) -> int:
-        """Returns the training that the present members may lack."""
+        """Returns the training that the present members may lack.
+
+        If it has met none of them, they have got its training through others, which takes some rounds.
+        """
         by_lost = [each for index, each in self._shared_ms_by_lost_member.items() if present(index)]
         by_groupmates = [each for index, each in self._shared_ms_by_groupmate.items() if present(index)]
-        return self._total_ms - min([*by_lost, max(by_groupmates, default=self._shared_ms)])
+        return self._total_ms - min([*by_lost, max(by_groupmates, default=self._shared_ms[0])])
 
     def record_saved_training(self, unshared_ms: int) -> None:
         """Adds the training that only the checkpoint of this peer holds."""
@@ -96,7 +99,7 @@ class TrainingTime:
     def record_loss(self, peer_indices: Iterable[int]) -> None:
         """Records that these members get none of this peer's training from now on."""
         for index in peer_indices:
-            self._shared_ms_by_lost_member.setdefault(index, self._shared_ms)
+            self._shared_ms_by_lost_member.setdefault(index, self._shared_ms[-1])
             del self._num_rounds_since_return[index]
 
     def record_mean(self, group: Iterable[int], *, is_complete: bool, present: Callable[[int], object]) -> None:
@@ -106,7 +109,7 @@ class TrainingTime:
             is_complete: the mean has all peers and all parameters. After any other, a member that was lost may still
                 outdate this peer's training.
         """
-        self._shared_ms = self._total_ms
+        self._shared_ms.append(self._total_ms)
         self._shared_ms_by_groupmate |= dict.fromkeys(group, self._total_ms)
         self.paused_s = 0.0
         for index in [*filter(present, self._shared_ms_by_lost_member)]:
@@ -116,7 +119,7 @@ class TrainingTime:
 
     def record_replaced_weights(self) -> None:
         """Forgets the training so far, which the loop itself has discarded."""
-        self._shared_ms = self._total_ms
+        self._shared_ms = deque([self._total_ms], maxlen=_ROUNDS_TO_REUNITE)
         self._shared_ms_by_lost_member.clear()
         self._shared_ms_by_groupmate.clear()
 

@@ -292,3 +292,15 @@ def test_group_averages_although_all_its_members_have_just_caught_up():
     )
     settings = {"alpha": 0.5, "message": "low rank", "pace": "interval", "work": "equal steps"}
     assert violations(Scenario(peers=5, events=events, steps_s=(0.65,) * 5, **settings), seed=6568) == []
+
+
+def test_peer_reports_dropped_training_if_the_final_average_leaves_out_all_its_groupmates():
+    events = (
+        Event("freeze", "founder", "catching up", 13.03, 15.0, victims=(0,)),
+        Event("replacement", "majority", "any", 14.12, 15.0, victims=(5, 4, 2, 3, 0), with_machine=True),
+        Event("load", "one", "any", 14.73, 25.0, victims=(4,)),
+    )
+    settings = {"groups": "listed", "minimum": "set", "message": "2bit", "work": "equal steps", "optimizer": "Adam"}
+    settings |= {"speeds": 10, "links": "slow", "latency": "far", "slow_mbit_per_s": 4.0}
+    steps_s = (0.78, 0.496, 0.141, 0.483, 0.218, 0.078)
+    assert violations(Scenario(peers=6, events=events, steps_s=steps_s, **settings), seed=6810) == []
