@@ -14,7 +14,6 @@ from torch.optim import Optimizer
 
 from ray_gossip import config, models
 from ray_gossip.events.records import Notice
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.update_samples import COMPARE_EVERY
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.optimizers.step_gain import Gains
@@ -58,7 +57,7 @@ class LonePeer:
 
     def encode(self) -> Callable[[], None] | None:
         conditions = RoundConditions(
-            pace=Pace(4),
+            waiting_bits=4,
             has_second_moments=self.state.optimizer_steps.has_second_moments(self.state.parameters),
             is_sampled=self._is_sampled,
         )

@@ -6,6 +6,7 @@ Fewer bits cost little accuracy, whereas a mean that arrives several steps late 
 from __future__ import annotations
 
 import functools
+import math
 import statistics
 from collections import deque
 
@@ -63,13 +64,12 @@ class BitBudget:
         self._recent = deque[tuple[float, float]](maxlen=_RECENT_ROUNDS)  # bits for each parameter, seconds
         self._probes_s = deque[float](maxlen=_NUM_PROBES)
 
-    @property
-    def seconds_per_bit(self) -> float | None:
-        """What the faster of the last two all-reduces took for each bit of a parameter. None before the first.
+    def predict_s(self, bits: float | None) -> float:
+        """Returns how long an all-reduce of these bits would take, or infinity before the first. None: the usual.
 
-        Earlier ones may have had other members, and each round of a group that has become slow lasts long.
+        The fastest recent one counts. The others have competed with steps for the cores, which ends when steps wait.
         """
-        return min((seconds / bits for bits, seconds in [*self._recent][-2:]), default=None)
+        return min([seconds * (bits or sent) / sent for sent, seconds in self._recent], default=math.inf)
 
     def record(self, *, bits: float, seconds: float, is_smallest: bool) -> None:
         """Records an all-reduce that sent `bits` for each parameter of the model."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from ray_gossip.mixing.gain import gain_strength
 
@@ -25,13 +25,7 @@ _SGD_EXPONENT, _GAIN_EXPONENT, _RARE_EXPONENT = 0.07, 0.1, 0.2
 _DELAY_EXPONENT = 0.1  # of the steps that a late round takes
 _FRAGMENT_COST = 0.033  # for each further round that covering the model takes, and each doubling of the peers
 _DDP_EXPONENT = 0.9  # of the number of peers, while their batches are small
-_MAX_PEERS = 64  # nothing was measured beyond
-
-
-class Pace(NamedTuple):
-    """Whether local steps wait for the mean. Each member votes, and all follow the median."""
-
-    bits: Literal[0, 2, 4, 8] = 0  # of the round for which each step waits, unless the config fixes them; 0: none waits
+_MAX_PEERS = _MAX_DELAY = 64  # nothing was measured beyond
 
 
 def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> int:
@@ -64,41 +58,39 @@ class PaceChoices(NamedTuple):
     num_peers: int
     group_size: int
     has_gain: bool  # its optimizer needs a gain, and gets it while rounds are frequent
-    has_fixed_bits: bool  # the config sets the bits, and a pace of four bits stands for that setting
+    has_fixed_bits: bool  # the config sets the bits, and four bits stand for that setting
     has_skewed_shards: bool = False  # the peers are known to hold different classes
 
-    def waiting_paces(self) -> list[Pace]:
-        """Returns the paces at which steps wait."""
-        if self.has_fixed_bits:
-            return [Pace(4)]
-        return [Pace(8), Pace(4), Pace(2)] if self.has_gain or self.has_skewed_shards else [Pace(4), Pace(2)]
+    def waiting_bits(self) -> list[int]:
+        """Returns the widths of the rounds for which steps may wait."""
+        return [8, 4] if (self.has_gain or self.has_skewed_shards) and not self.has_fixed_bits else [4]
 
-    def samples_if_waiting(self, pace: Pace) -> float:
-        """Returns the samples that reach a given loss if every step waits for its round."""
+    def samples_if_waiting(self, bits: int) -> float:
+        """Returns the samples that reach a given loss if every step waits for a round of these bits."""
         num_groups = max(1.0, min(self.num_peers, _MAX_PEERS) / self.group_size)
         by_bits = _SKEWED_SAMPLES_BY_BITS if self.has_skewed_shards else _SAMPLES_BY_BITS
-        return float(by_bits.get(pace.bits, 1.0) * num_groups ** (_GROUPS_EXPONENT if self.has_gain else 0))
+        return float(by_bits.get(bits, 1.0) * num_groups ** (_GROUPS_EXPONENT if self.has_gain else 0))
 
     def samples_if_late(self, delay: float, *, mixed_share: float = 1.0) -> float:
         """Returns the samples for a given loss if a round takes `delay` steps, and mixes a share of the model."""
         exponent, num_peers = _SGD_EXPONENT, min(self.num_peers, _MAX_PEERS)
         if self.has_gain:
             exponent = _RARE_EXPONENT + gain_strength(delay) * (_GAIN_EXPONENT - _RARE_EXPONENT)
-        samples = float(self.samples_if_waiting(Pace(4)) * (num_peers**exponent * delay**_DELAY_EXPONENT))
+        samples = float(self.samples_if_waiting(4) * (num_peers**exponent * delay**_DELAY_EXPONENT))
 
         # Peers that hardly mix learn no less than one machine.
         by_fragments = 1 + _FRAGMENT_COST * math.log2(num_peers) * (1 / mixed_share - 1)
         return max(samples, min(samples * by_fragments, ddp_speedup(self.num_peers)))
 
-    def choose(self, wait_s: Mapping[Pace, float], *, step_s: float, work_s: float, interval: int) -> Pace:
-        """Returns the pace that reaches a given loss in the fewest seconds.
+    def choose(self, wait_s: Mapping[int, float], *, step_s: float, work_s: float, interval: int) -> int:
+        """Returns the bits for which steps should wait to reach a given loss soonest, or 0 if they should not wait.
 
         Args:
-            wait_s: for each of the `waiting_paces`, the training time that waiting for a round costs.
+            wait_s: for each of the `waiting_bits`, the training time that waiting for a round costs.
             work_s: the training time that a round costs in any case.
             interval: see `auto_interval`.
         """
-        seconds = {pace: (step_s + work_s + each) * self.samples_if_waiting(pace) for pace, each in wait_s.items()}
-        delay = max(interval, min(wait_s.values()) / step_s)
-        seconds[Pace()] = (step_s + work_s / interval) * self.samples_if_late(delay)
+        seconds = {bits: (step_s + work_s + each) * self.samples_if_waiting(bits) for bits, each in wait_s.items()}
+        delay = max(interval, min(*wait_s.values(), _MAX_DELAY * step_s) / step_s)
+        seconds[0] = (step_s + work_s / interval) * self.samples_if_late(delay)
         return min(seconds, key=seconds.__getitem__)

@@ -9,7 +9,7 @@ from torch import nn
 
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, start_swarm
 from ray_gossip import config
-from ray_gossip.mixing.pace_vote import PaceVoter
+from ray_gossip.mixing.pace import PaceChoices
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
@@ -64,7 +64,7 @@ class LatePeer(AdamPeer):
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
-        PaceVoter.record_round = lambda *_: None
+        PaceChoices.choose = lambda *_, **__: 0
         self.updates = torch.zeros(SIZE)
         self.optimizer.register_step_pre_hook(lambda *_: self.add_weights(-1))
         self.optimizer.register_step_post_hook(lambda *_: self.add_weights(1))

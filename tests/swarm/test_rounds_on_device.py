@@ -14,7 +14,7 @@ import ray_gossip
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
 from ray_gossip.events.records import Notice, Progress, RoundReport
-from ray_gossip.mixing.pace_vote import PaceVoter
+from ray_gossip.mixing.pace import PaceChoices
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.optimizers.overflows import OverflowFilter
 from ray_gossip.state.optimizers.step_gain import Gains
@@ -271,7 +271,7 @@ def get_counts_by_step(_):
 class Loop:
     def __init__(self, initial_peers, gossip):
         # Late means. Depending on the machine's load, `auto` may choose that steps wait, also for the device.
-        PaceVoter.record_round = lambda *_: None
+        PaceChoices.choose = lambda *_, **__: 0
         self.model = make_model().to("sim")
         self.optimizer = torch.optim.AdamW(self.model.parameters())
         self.inputs = torch.randn(8, 64).to("sim")

@@ -16,7 +16,6 @@ from ray_gossip.mixing.bit_budget import mixed_share
 from ray_gossip.mixing.ddp_time import ddp_step_s
 from ray_gossip.mixing.gradient_bits import do_four_bits_pay
 from ray_gossip.mixing.pace import (
-    Pace,
     PaceChoices,
     auto_interval,
     ddp_speedup,
@@ -216,7 +215,7 @@ def _simulate_rounds(
     gossip: GossipConfig,
     conditions: Conditions,
     mixing: Forecast,
-    pace: Pace,
+    waiting_bits: int,
     *,
     compression: tuple[int, float] | None = None,
 ) -> _Round:
@@ -242,7 +241,10 @@ def _simulate_rounds(
     for number in range(_SETTLING_TURNS * num_groups):
         within_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, share, conditions) / 2)
         known = RoundConditions(
-            within_s=within_s, pace=pace, has_second_moments=conditions.has_adam, needs_stripes=not allows_low_rank
+            within_s=within_s,
+            waiting_bits=waiting_bits,
+            has_second_moments=conditions.has_adam,
+            needs_stripes=not allows_low_rank,
         )
         plan = planner.choose(number, known)
         format, rank = plan.format, plan.format.rank or 0
@@ -260,13 +262,13 @@ def _simulate_rounds(
     return settled[len(settled) // 2]
 
 
-def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast) -> Pace:
-    """Returns the pace for which peers would vote."""
+def _choose_waiting_bits(gossip: GossipConfig, conditions: Conditions, mixing: Forecast) -> int:
+    """Returns the bits of the rounds for which the peers' steps would wait, or 0."""
     num_axes = count_references(gossip, conditions.num_peers)
     if not gossip.may_wait_at_every_step:
-        return Pace()
+        return 0
     if not gossip.has_auto_interval:
-        return Pace(4)
+        return 4
     has_gain = conditions.has_adam and gossip.has_gain
     choices = PaceChoices(
         conditions.num_peers,
@@ -277,7 +279,7 @@ def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast)
     )
     share = 1 / gossip.fragments
     return choices.choose(
-        {pace: _simulate_rounds(gossip, conditions, mixing, pace).seconds for pace in choices.waiting_paces()},
+        {bits: _simulate_rounds(gossip, conditions, mixing, bits).seconds for bits in choices.waiting_bits()},
         step_s=conditions.step_s,
         work_s=_work_s(share, conditions),
         interval=_interval_steps(gossip, 0.0, share, conditions),
@@ -359,8 +361,8 @@ def predict(
     mixing = forecast_mixing(fragments=gossip.fragments)
     resized = gossip.model_copy(update={"group_size": group_size})
     num_references = count_references(resized, conditions.num_peers)
-    pace = _choose_pace(resized, conditions, mixing)
-    usual = _simulate_rounds(resized, conditions, mixing, pace, compression=compression)
+    waiting_bits = _choose_waiting_bits(resized, conditions, mixing)
+    usual = _simulate_rounds(resized, conditions, mixing, waiting_bits, compression=compression)
     bits, share, sent_bytes, moving_s, cpu, rank = usual
     mixed = mixed_share(share, is_low_rank=rank > 0)
     if (num_fragments := round(1 / mixed)) != gossip.fragments:
@@ -372,7 +374,7 @@ def predict(
     stolen_s = 0.0 if conditions.has_gpu else cpu.total_s / conditions.num_cores
     hidden_s = between_s if gossip.fixed_delay is None else gossip.fixed_delay * step_s
     blocked_s = work_s + (max(stolen_s, round_s - hidden_s) if hidden_s else round_s)
-    if pace.bits:
+    if waiting_bits:
         between_s, blocked_s = step_s, work_s + round_s
     interval_s = between_s + blocked_s
     if gossip.seconds:  # the interval includes the round
@@ -385,9 +387,9 @@ def predict(
     samples = choices.samples_if_late(steps / share)
     if rank or bits == 2:  # these keep the gain
         samples = choices.samples_if_late(steps, mixed_share=mixed)
-    if pace.bits and not rank:
+    if waiting_bits and not rank:
         # The rule gives eight bits an advantage over four, but no width learns faster than DDP.
-        samples = max(1.0, choices.samples_if_waiting(pace._replace(bits=2) if bits == 2 else pace))
+        samples = max(1.0, choices.samples_if_waiting(2 if bits == 2 else waiting_bits))
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
     loads = _link_loads(resized, conditions)
     ddp_bytes = ddp_link_bytes(state_bytes, num_nodes=conditions.num_nodes)
@@ -409,7 +411,7 @@ def predict(
         bits=bits,
         fragment_share=share,
         low_rank=rank or None,
-        is_waiting=pace.bits > 0,
+        is_waiting=waiting_bits > 0,
         num_references=num_references,
         sent_bytes=sent_bytes,
         link_bytes=link_bytes,

@@ -19,7 +19,6 @@ from ray_gossip.mixing.bit_budget import (
     BitBudget,
     min_bits,
 )
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout
 from ray_gossip.swarm.codec.reference import Reference
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
     from ray_gossip.swarm.codec.quantization import BlockLayout
 
 COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
-_SLOW_LINK_FACTOR = 4  # equal links differ by less, even on busy cores
 _MIN_BYTES = 4096  # sending less saves no time
 _NOBODY_THERE = {Code.NO_OTHERS, Code.SCHEDULED_ALONE, Code.CUT_OFF, Code.NO_GROUP, Code.UNREACHABLE, Code.IS_DONE}
 
@@ -47,7 +45,7 @@ class RoundConditions(NamedTuple):
     """What the training process knows when a round begins."""
 
     within_s: float = 1.0  # how long an all-reduce may take with `gossip.compression=auto`, if no step waits for it
-    pace: Pace = Pace()
+    waiting_bits: int = 0  # see `PacePlan`
     has_second_moments: bool = False
     interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
@@ -68,6 +66,11 @@ def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
     return round // gossip.fragments % num_axes if num_axes else COMMON
 
 
+def _count_free_bits(model: BlockLayout) -> float:
+    """Returns the bits for each parameter that a round may always send."""
+    return min(32.0, 8 * _MIN_BYTES / max(1, model.num_parameters))
+
+
 def _choose_budget(
     gossip: GossipConfig,
     turn: int,
@@ -84,7 +87,7 @@ def _choose_budget(
     if gossip.has_fixed_bits:
         return fixed, max(fewest, gossip.bits) if is_ready else 32, fixed
 
-    free = min(32.0, 8 * _MIN_BYTES / max(1, model.num_parameters))
+    free = _count_free_bits(model)
     wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
     if model.num_stripes == 1:  # a larger model must be able to probe with one stripe
         wanted = max(wanted, free)
@@ -93,7 +96,7 @@ def _choose_budget(
     budget = wanted if history.group_budget is None else history.group_budget
     if history.layout == STRIPES:  # with finer sizes, such as ranks, one would always differ, and the others send twice
         budget = min(budget, wanted or history.own_budget.bits(conditions.within_s, turn=None, fewest=fewest))
-    waiting_bits = conditions.pace.bits
+    waiting_bits = conditions.waiting_bits
     if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
         budget = min(budget, max(waiting_bits or ENOUGH_BITS, free, fewest))
     if waiting_bits and is_ready:  # steps wait for these bits, however long they take, but not for a new reference
@@ -134,7 +137,7 @@ class RoundPlanner:
             self._allowed_layouts = ONLY_STRIPES
         self.num_parameters = model.num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
-        self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
+        self._group_paces: dict[int, PacePlan] = {}  # by axis: what its group has agreed on for its next round
         self._group_layouts = defaultdict[int, int](lambda: self._choose_layout(None))  # the same
         self._lone_axes = set[int]()  # along which the latest round has found no live groupmate
         self._axis = COMMON
@@ -166,18 +169,21 @@ class RoundPlanner:
         return axis in self._lone_axes
 
     def can_rebuild_cheaply(self, axis: int) -> bool:
-        return self._group_budgets.get(axis, 0.0) >= CHEAP_BUDGET
+        return axis in self._group_paces and self._group_paces[axis].bit_budget >= CHEAP_BUDGET
 
-    def is_link_too_slow_to_wait(self, round: int, *, bits: int, step_s: float) -> bool:
-        """Returns whether the group of a round is, or may be, far slower than those on which the vote rests."""
-        axis = axis_of_round(self._gossip, round, self.num_axes)
-        if self.num_axes <= 1 or self.was_alone(axis) or self._gossip.is_exact_round(round):
-            return False
-        if (own_s := self._budgets[axis].seconds_per_bit) is None:
-            return True
+    def agreed_waiting_bits(self, round: int) -> int:
+        """Returns the `PacePlan.waiting_bits` on which the group of a round has agreed in its previous one."""
+        return self._group_paces.get(axis_of_round(self._gossip, round, self.num_axes), PacePlan()).waiting_bits
 
-        fastest_s = min(each.seconds_per_bit or math.inf for each in self._budgets.values())
-        return own_s > _SLOW_LINK_FACTOR * fastest_s and bits * own_s > step_s
+    def predict_allreduce_s(self, waiting_bits: int) -> float:
+        """Returns how long the slowest group of this peer would need for a round for which steps wait.
+
+        The slowest counts, because it makes this peer late for its other groups.
+        """
+        fewest = min_bits(is_lasting=self.num_axes > 0, has_reference=True)
+        bits = None if self._gossip.has_fixed_bits else max(waiting_bits, fewest, _count_free_bits(self._model))
+        axes = [axis for axis in range(self.num_axes) if axis not in self._lone_axes] or [COMMON]
+        return max(self._budgets[axis].predict_s(bits) for axis in axes)
 
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
         """Returns the plan of a round, which is in flight from now on."""
@@ -200,7 +206,8 @@ class RoundPlanner:
         turn = round - num_exact if gossip.fragments > 1 else own_turn
 
         layout = self._group_layouts[axis]
-        history = GroupHistory(self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis), layout)
+        group_budget = self._group_paces[axis].bit_budget if axis in self._group_paces else None
+        history = GroupHistory(self.num_axes, reference, self._budgets[axis], group_budget, layout)
         budget, fewest, wanted_bits = _choose_budget(gossip, turn, conditions, history, model)
 
         allowed_layouts = self._allowed_layouts if kind == "lasting" and not conditions.needs_stripes else ONLY_STRIPES
@@ -273,7 +280,7 @@ class RoundPlanner:
         return reference
 
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
-        self._group_budgets[axis] = agreed.pace.bit_budget
+        self._group_paces[axis] = agreed.pace
         self._group_layouts[axis] = self._choose_layout(agreed)
         if result.outcome == "averaged" and not result.is_fetched:
             is_smallest = agreed.format.num_stripes == 1 and not (agreed.is_lasting and agreed.format.bits == 32)

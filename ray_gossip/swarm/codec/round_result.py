@@ -54,7 +54,6 @@ class RoundResult:
     is_fetched: bool = False  # this peer has downloaded the answer afterwards
     is_only_sender: bool = False  # all other members have listened
     comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round
-    cpu_s: float = 0.0  # of the network process, since the previous round
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
     step_states: tuple[bytes, ...] = ()  # of the members of a round with gradients; see `StepState`
     donors: tuple[str, ...] = ()  # the ids of members that wait until this peer has taken their model

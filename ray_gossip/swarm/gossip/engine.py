@@ -27,7 +27,7 @@ from ray_gossip.swarm.gossip.gain_control import GainControl
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices
 from ray_gossip.swarm.gossip.pacer_host import PacerHost
 from ray_gossip.swarm.gossip.reference_sharing import ReferenceSharing
-from ray_gossip.swarm.gossip.round_log import RoundLog
+from ray_gossip.swarm.gossip.round_log import DecisionLog, RoundLog
 from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.peer_engine import LEAVE_S, PeerEngine
 from ray_gossip.swarm.joining.snapshot import Snapshot
@@ -84,6 +84,7 @@ class GossipEngine(PeerEngine):
             config.gossip, network, self.codec.planner, self.exchange, self.pacer
         )
         self._round_log = RoundLog()
+        self._decision_log = DecisionLog(config.gossip, self.pacer, self.codec.planner)
         self._mean_notices = MeanNotices(config.gossip, network, self.gain_control)
         self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
         self._loaded_after_step: int | None = None
@@ -133,7 +134,9 @@ class GossipEngine(PeerEngine):
             self.host.wait(wait, local_step)
 
     def _apply_missed_rounds(self, local_step: int, *, is_last: bool = False) -> None:
-        self._references.apply_missed(self.host.take_missed_rounds())
+        missed = self.host.take_missed_rounds()
+        self._references.apply_missed(missed)
+        self._decision_log.record_missed_rounds(missed)
         if is_last or not self.host.has_listened:
             lag, num_missed = self.pacer.lag, self.pacer.lag.num_missed_steps(local_step)
             if self._references.take_missed_mean(local_step, is_outdated=lag.is_far_behind(local_step)):
@@ -213,7 +216,7 @@ class GossipEngine(PeerEngine):
         """
         pacer, host, began_at = self.pacer, self.host, self.pacer.round.local_step
         assert host.pending_round is not None
-        result = self.network.result_of(host.pending_round)
+        sent, result = host.pending_round.request.plan, self.network.result_of(host.pending_round)
         host.pending_round = None
         if discards:
             causes = (Cause(Code.WEIGHTS_REPLACED),)
@@ -249,6 +252,7 @@ class GossipEngine(PeerEngine):
             gain=self.gain_control.mean_gain,
         )
         self._round_log.record_round(report)
+        self._decision_log.record_round(sent, result)
         self._mean_notices.record_round(report, self.snapshot.live_state)
         return [report]
 

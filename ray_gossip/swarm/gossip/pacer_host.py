@@ -15,12 +15,11 @@ from ray_gossip.swarm.codec.round_result import MissedRound
 from ray_gossip.swarm.link.commands import Commands
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound
-from ray_gossip.swarm.pacing.host import CpuUsage, Wait
+from ray_gossip.swarm.pacing.host import Wait
 from ray_gossip.swarm.pacing.round_timing import RoundTimer
 from ray_gossip.swarm.protocol.group_formation import Missing
 from ray_gossip.swarm.protocol.members import Member, MembershipView
 from ray_gossip.system.linux import core_wait_s
-from ray_gossip.system.usage import count_cores
 
 _BRIEF_WORK_S, _FIRST_ROUNDS, _TIMED_EVERY = 0.002, 16, 7  # time only some brief rounds: timing adds a quarter
 
@@ -213,9 +212,6 @@ class PacerHost:
 
     def is_device_behind(self, num_steps: int) -> bool:
         return not self._is_cpu and self._step_stopwatch.is_behind(num_steps)
-
-    def cpu_usage(self) -> CpuUsage | None:
-        return CpuUsage(time.process_time(), self._core_wait_s, count_cores()) if self._is_cpu else None
 
     def needs_gain(self) -> bool:
         return self.state.optimizer_steps.normalizes(self.state.parameters)

@@ -75,7 +75,7 @@ _MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean 
 _MAX_DIALED = 16  # members that a restart dials
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
-_PACE_FIELDS = ("pace", "max_pause_s", "is_paused", "last_round", "max_silence_s")
+_PACE_FIELDS = ("max_pause_s", "is_paused", "last_round", "max_silence_s")
 _RESTARTING = "the network process of this peer is restarting"
 
 
@@ -417,9 +417,6 @@ def _log_changes(earlier: MembershipView, view: MembershipView) -> None:
     now = {member.peer_index for member in view.present}
     if now != before:
         logger.info("members: %d; new: %s; gone: %s", len(now), sorted(now - before), sorted(before - now))
-    if view.pace != earlier.pace:
-        bits = view.pace.bits
-        logger.info("pace: %s", f"each step waits for a round of {bits} bits" if bits else "steps do not wait")
 
 
 def _result_within(future: Future[Result], within_s: float) -> Result:

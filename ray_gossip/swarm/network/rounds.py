@@ -112,7 +112,6 @@ class RoundRunner:
         self._sent_view = self._membership.view
         self._bytes_sent = 0  # since the latest result
         self._late_members: list[str] = []  # of the latest all-reduce since then
-        self._cpu_s = time.process_time()
         self._heartbeat_event = os.eventfd(0)
         poller.watch(self._heartbeat_event, self._record_heartbeat)
         poller.on_header = self._on_header
@@ -192,8 +191,6 @@ class RoundRunner:
             result.slow_links = tuple(sorted(self._peer_indices(self._late_members).values()))
             self._late_members = []
         result.bytes_sent, self._bytes_sent = self._bytes_sent, 0
-        result.cpu_s = time.process_time() - self._cpu_s
-        self._cpu_s += result.cpu_s
 
     def _run_stages(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
         """Runs each stage on the mean of the previous one. Raises RoundAborted if no stage completes.

@@ -33,14 +33,6 @@ class Work(enum.Enum):
     APPLY_MISSED_ROUNDS = enum.auto()
 
 
-class CpuUsage(NamedTuple):
-    """What a training process has used of its machine so far."""
-
-    cpu_s: float
-    core_wait_s: float  # the time that the training thread has waited for a core
-    num_cores: float
-
-
 class Host(Protocol):
     """What a pacer knows of its peer. No member blocks."""
 
@@ -103,9 +95,6 @@ class Host(Protocol):
 
     def is_device_behind(self, num_steps: int) -> bool:
         """Returns whether the accelerator has more than so many local steps to finish."""
-
-    def cpu_usage(self) -> CpuUsage | None:
-        """Returns None if the steps run on an accelerator."""
 
     def needs_gain(self) -> bool:
         """Returns whether an optimizer normalizes its steps, as Adam does."""

@@ -3,10 +3,10 @@
     Pace                             The step that waits    Waits for             At most
     ───────────────────────────────  ─────────────────────  ────────────────────  ─────────────────────────────────
     a fixed delay of k               k steps later          the mean              until the round ends
-    auto, and the swarm votes so     the round's own        the mean              1.5 s, or 4 usual steps and rounds
+    auto, and the group agrees       the round's own        the mean              1.5 s, or 4 usual steps and rounds
     a fixed interval, equal steps    the next round's       the mean              until the round ends
     a fixed interval, or equal steps the next round's       a running all-reduce  twice its usual duration
-    auto with an interval of 1       the next one           the mean              a step, while that is cheap
+    auto with an interval of 1       the next one           the mean              a step, if it usually comes soon
 
 The first row that fits applies. With equal steps, the step first waits for slower members (`equal_steps.py`). Without
 them, a late member listens (`swarm/network/listening.py`), or is left out after `RoundTimer.groupmate_wait_s`.
@@ -24,7 +24,6 @@ from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.pacing.auto_pace import AutoPace
@@ -40,6 +39,7 @@ _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
 _MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # a step waits for its round at most 1.5 s, or 4 usual steps and rounds
 _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
+_NEAR_STEPS = 1.25  # a late mean that usually comes within so many steps is worth the wait
 _MAX_STAGES = 16  # of one round: the axes of an exact round, and the skips of a late peer
 _MIN_POLL_S, _MAX_POLL_S, _POLL_SHARE = 0.02, 0.5, 0.25  # of the wait so far
 _DEVICE_POLL_S = 0.001
@@ -64,11 +64,9 @@ class PacedRound:
     local_step: int
     began_at_s: float
     interval_steps: int | None  # since the previous round
-    pace: Pace
-    follows_vote: bool  # otherwise its times must not change this peer's vote
+    waiting_bits: int  # see `PacePlan`
     delay: int | None  # the steps after which its mean must be applied. None: when it has arrived
     blocked_s: float = 0.0  # the training time that it has cost
-    waited_s: float = 0.0  # the part of it for which its own step has waited
     awaited_s: float | None = None  # with equal steps, the part of it in which a member was missing
     is_overtaken: bool = False
 
@@ -193,7 +191,8 @@ class Pacer:
             timer.end_idle_interval()
 
         may_wait = self._is_auto and not self._gossip.delay and timer.interval_multiplier == 1
-        timer.is_waiting = may_wait and host.view.pace.bits > 0
+        may_wait &= len(host.view.training) > 1
+        timer.is_waiting = may_wait and self._planner.agreed_waiting_bits(timer.next_round) > 0
         return self._gossip.group_size > 1 and timer.is_due(self._position(local_step), called=host.called_round)
 
     def _prepare_round(self, local_step: int) -> Generator[Work | Wait, None, bool]:
@@ -254,7 +253,7 @@ class Pacer:
             lost_s = yield from self._wait_for_round(local_step, self._longest_round_s)
             if host.is_leaving:
                 yield from self.finish_round(local_step)
-        elif round.pace.bits and not staleness:
+        elif round.waiting_bits and not staleness:
             lost_s = yield from self._wait_for_round(local_step, self._own_round_limit_s)
         elif not self._is_auto and not staleness:
             return False
@@ -265,21 +264,19 @@ class Pacer:
             lost_s = yield from self._wait_for_round(local_step, self._allreduce_limit_s)
         elif self._is_auto or has_equal_steps:
             yield from self._wait_for_device(1)  # the host can queue a mean only behind the steps that it has queued
-            if staleness == 1 and not has_equal_steps:
-                lost_s = yield from self._wait_if_cheap(local_step)
+            if staleness == 1 and not has_equal_steps and self._is_mean_near():
+                lost_s = yield from self._wait_for_round(local_step, lambda: timer.usual_step_s)
 
         round.blocked_s += lost_s
-        if not staleness:
-            round.waited_s = lost_s
         return host.has_round_ended()
 
-    def _wait_if_cheap(self, local_step: int) -> Generator[Wait, None, float]:
+    def _is_mean_near(self) -> bool:
+        """Returns whether to wait for the round that began one step ago: each further step of delay costs accuracy."""
         timer = self.timer
         is_frequent = timer.interval_before_round(timer.next_round) == 1  # else one more step hardly matters
-        if not is_frequent or self._host.has_round_ended() or not self._auto.can_afford_wait():
-            return 0.0
-        waited_s = yield from self._wait_for_round(local_step, lambda: timer.usual_step_s)
-        return self._auto.record_wait(waited_s)
+        if not is_frequent or not timer.allreduces_s or self._host.has_round_ended():
+            return False
+        return max(timer.usual_matchmaking_s, timer.usual_allreduce_s) < _NEAR_STEPS * timer.usual_step_s
 
     # ---- limits of waits --------------------------------------------------------------------------------------------
 
@@ -391,10 +388,6 @@ class Pacer:
         if delay and timer.is_counting_steps:  # the intervals of the warm-up may be shorter
             delay = min(delay, int(timer.interval_before_round(timer.next_round)))
 
-        pace = host.view.pace if timer.is_waiting else Pace()
-        if pace.bits and self._planner.is_link_too_slow_to_wait(number, bits=pace.bits, step_s=timer.slowest_step_s):
-            pace = Pace()  # most voters have never seen this link
-
         self.equal_steps.begin_round(number)
         self.lag.begin_round(number)
         self.round = PacedRound(
@@ -402,8 +395,7 @@ class Pacer:
             local_step=local_step,
             began_at_s=host.clock(),
             interval_steps=None if self._previous_round_step is None else local_step - self._previous_round_step,
-            pace=pace,
-            follows_vote=bool(pace.bits) == timer.is_waiting,
+            waiting_bits=self._planner.agreed_waiting_bits(number) if timer.is_waiting else 0,
             delay=delay,
         )
         return self.round
@@ -414,7 +406,7 @@ class Pacer:
         step_s = timer.slowest_step_s if self.equal_steps.is_enabled else timer.usual_step_s
         return RoundConditions(
             within_s=delay * timer.slowest_step_s if delay else max(timer.allreduce_target_s, timer.slowest_step_s),
-            pace=self.round.pace,
+            waiting_bits=self.round.waiting_bits,
             has_second_moments=has_second_moments,
             interval_s=timer.interval_steps * (step_s - timer.usual_core_wait_s),
             is_sampled=is_sampled,
@@ -427,7 +419,8 @@ class Pacer:
         self.lag.record_members(self._host.view)
         self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
         worth = self.lag.worth(local_step, max_lag=self.max_lag)
-        pace = plan.pace._replace(slow_work_s=timer.slow_work_to_send(self.round.number))
+        slow_work_s = timer.slow_work_to_send(self.round.number)
+        pace = plan.pace._replace(slow_work_s=slow_work_s, waiting_bits=self._auto.waiting_bits)
         if not self.equal_steps.is_enabled:
             step_s = timer.usual_step_s if self.round.delay else 0.0
             return plan._replace(worth=worth, pace=pace._replace(step_s=step_s))
@@ -475,10 +468,8 @@ class Pacer:
         self.lag.record_round(
             result, local_step=round.local_step, interval_steps=timer.interval_steps, waiting_steps=waiting_steps
         )
-        if self._is_auto and round.follows_vote:
-            # With equal steps, the run lasts as long as its slowest peer needs, so waiting for that peer is free.
-            lost_s = max(0.0, round.waited_s - (round.awaited_s or 0.0))
-            self._auto.record_round(result, round.pace, began_at=round.local_step, lost_s=lost_s)
+        if self._is_auto:
+            self._auto.record_round(result, has_equal_steps=self.equal_steps.is_enabled)
 
     def record_missed_rounds(self, missed: Sequence[MissedRound]) -> None:
         for each in missed:

@@ -170,6 +170,11 @@ class RoundTimer:
         return statistics.median(self._matchmakings_s or [0.0])
 
     @property
+    def mean_matchmaking_s(self) -> float:
+        """Unlike the median, it shows a slow peer that is in only some of this peer's groups."""
+        return statistics.fmean(self._matchmakings_s or [0.0])
+
+    @property
     def usual_allreduce_s(self) -> float:
         return statistics.median(self.allreduces_s or [0.0])
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import operator
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
@@ -11,7 +10,6 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.worth import NO_MAX_LAG, Worth
 
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
@@ -99,7 +97,6 @@ class Member(NamedTuple):
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
     generation: Generation = BUILT_GENERATION  # of its weights
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
-    pace: Pace = Pace()  # its vote on whether steps wait for their rounds
     max_pause_s: Annotated[float, Field(ge=0)] = 0.0  # for which others wait to keep their steps equal to its own
     is_paused: bool = False  # it hangs or waits for the others, so their steps must not wait for it
     last_round: Annotated[int, Field(ge=-1, lt=2**53)] = -1  # set when it has finished with equal steps
@@ -167,15 +164,6 @@ class MembershipView:
         if len(self.training) == len(self.members):
             return self.training
         return tuple(member for member in self.members if member.is_training or 0 <= round <= member.last_round)
-
-    @cached_property
-    def num_training_by_node(self) -> Counter[str]:
-        return Counter(member.node for member in self.training)
-
-    @cached_property
-    def pace(self) -> Pace:
-        votes = sorted(member.pace for member in self.training)
-        return votes[len(votes) // 2] if len(votes) > 1 else Pace()
 
     @cached_property
     def has_equal_steps(self) -> bool:

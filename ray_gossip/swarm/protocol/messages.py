@@ -55,7 +55,7 @@ _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
 _PROPOSAL = struct.Struct("<5QIq")  # without its plan
-_PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBddQId q??? x")  # aligned for the float32 that follows
+_PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBddBQId q???")  # aligned for the float32 that follows
 _GRADIENT_PLAN = struct.Struct("<QQq I?? xx")  # follows in a round of gradients
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size + _PLAN.size  # in a standing group, without a sample of updates
 
@@ -379,7 +379,7 @@ def _is_in_range(plan: RoundPlan) -> bool:
     has_stripes = format.first_stripe < MAX_FRAGMENTS >= format.num_stripes > 0 and 0 < format.share <= 1
     has_counts = max(*format.second_moments, *plan.worth, pace.step, history.trained_ms, history.round) < 2**53
     has_pace = 0 <= pace.bit_budget <= 32 and 0 <= pace.interval_s < math.inf and 0 <= pace.step_s < math.inf
-    has_pace &= 0 <= pace.slow_work_s <= MAX_WORK_S
+    has_pace &= 0 <= pace.slow_work_s <= MAX_WORK_S and pace.waiting_bits <= 8
     has_layout = format.layout < MAX_LAYOUTS and format.side < 2
     return format.bits in BIT_WIDTHS and has_layout and has_stripes and has_counts and has_pace
 

@@ -125,6 +125,7 @@ def _agree_on_plan(group: Group, outdated: Sequence[str]) -> RoundPlan:
         allowed_layouts=functools.reduce(operator.and_, [plan.pace.allowed_layouts for plan in plans]),
         interval_s=min([each.interval_s for each in paces]),
         slow_work_s=max([plan.pace.slow_work_s for plan in plans]),
+        waiting_bits=min([each.waiting_bits for each in paces]),
         step=max([each.step for each in paces]),
         interval_steps=max([each.interval_steps for each in paces]),
         step_s=max([each.step_s for each in paces]),

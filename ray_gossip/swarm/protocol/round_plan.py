@@ -93,6 +93,7 @@ class PacePlan(NamedTuple):
     interval_s: _Seconds = 0.0  # between its rounds, by which a groupmate knows whether it is too slow for them
     # The work on a round of the slowest member that it knows, if that is too long for a round at each step.
     slow_work_s: Annotated[float, Field(ge=0, le=MAX_WORK_S)] = 0.0
+    waiting_bits: Annotated[int, Field(ge=0, le=8)] = 0  # of a round for which each step can wait, or 0
     # These three are 0 unless steps wait for slower members; see `swarm/pacing/`.
     step: Count = 0
     interval_steps: _ShortCount = 0  # until the next round

@@ -64,10 +64,7 @@ def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     averaged = averaged_since(training.trainers[0], died_at_s)
     assert len(averaged) > 900 / 4
 
-    # A vote for waiting sets the bits of its rounds. A group agrees on its bits one turn ahead.
-    waited = {each.round for trainer in training.trainers for each in trainer.reports if each.staleness_steps == 0}
-    unvoted = [each for each in averaged if not waited & {each.round, each.round - 1, each.round - 2}]
-    assert {each.fragment_share for each in unvoted if each.bits == 32} == {1 / 32}
+    assert {each.fragment_share for each in averaged if each.bits == 32} == {1 / 32}
     assert averaged[-1].bits == 2
     fewest_steps = min(len(each.steps) for each in training.living)
     assert fewest_steps * STEP_S > 0.9 * training.now_s, "nobody waits for that link"
@@ -100,11 +97,11 @@ def test_none_of_several_equal_links_is_called_slower_than_the_others():
 
 @pytest.mark.slow
 @simulated
-def test_groups_with_a_slow_link_do_not_follow_the_vote_to_wait():
+def test_only_groups_without_a_member_of_a_slow_group_wait():
     groups = [[[0, 1, 2], [3, 4]], [[0, 1, 2], [3, 4]], [[2, 3], [4, 5]]]
     training = Training([STEP_S] * 6, links={5: Link(0.1)}, size=SIZE, groups=groups, low_rank=False)
     training.run(200)
 
-    averaged = averaged_since(training.trainers[4], 0)
-    assert {each.group for each in averaged if each.staleness_steps == 0} == {(3, 4)}
+    reports = [each for trainer in training.trainers for each in averaged_since(trainer, 0)]
+    assert {each.group for each in reports if each.staleness_steps == 0} == {(0, 1, 2), (2, 3)}
     assert len(training.trainers[4].steps) > 0.8 * 200

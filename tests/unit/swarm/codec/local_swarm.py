@@ -7,7 +7,6 @@ import torch
 from torch import nn
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.mixing.update_samples import SampleExchange
 from ray_gossip.mixing.worth import Worth
@@ -72,9 +71,9 @@ class LocalSwarm:
         is_shared: they know that they start alike. Otherwise they build their references, as in a resumed run.
     """
 
-    def __init__(self, num_peers, weights, *, uncompressed_steps=0.0, is_shared=True, pace=None, **gossip):
+    def __init__(self, num_peers, weights, *, uncompressed_steps=0.0, is_shared=True, waiting_bits=0, **gossip):
         self.gossip = GossipConfig(**gossip)
-        self.pace = pace or Pace()
+        self.waiting_bits = waiting_bits
         self.uncompressed_steps = uncompressed_steps
         self.peers = [
             LocalPeer(self.gossip, weights, num_peers=num_peers, is_shared=is_shared) for _ in range(num_peers)
@@ -133,7 +132,7 @@ class LocalSwarm:
                 self.round,
                 RoundConditions(
                     within_s=1.0,
-                    pace=self.pace,
+                    waiting_bits=self.waiting_bits,
                     has_second_moments=steps.has_second_moments(peer.state.parameters),
                 ),
             )._replace(

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.state.mean_reasons import MeanReasons
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices
 from ray_gossip.swarm.protocol.members import Member
@@ -35,7 +34,7 @@ def compare(recipe):
     swarm = LocalSwarm(
         len(peers),
         start,
-        pace=Pace(recipe.bits),
+        waiting_bits=recipe.bits,
         group_size=recipe.group_size,
         compression=f"{recipe.bits}bit",
         **declared,

@@ -5,7 +5,6 @@ import torch
 
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
 from tests.unit.swarm.codec.recipes import OwnDecayAdamW
@@ -30,7 +29,7 @@ def train(
     """Returns the start, and the swarm after four peers have trained on `gradient(noise)`, each times its scale."""
     noise = torch.Generator().manual_seed(0)
     start = torch.randn(SIZE, generator=noise)
-    swarm = LocalSwarm(4, [*start.chunk(num_tensors)], pace=Pace(4), **options)
+    swarm = LocalSwarm(4, [*start.chunk(num_tensors)], waiting_bits=4, **options)
     for peer in swarm.peers:
         peer.state.optimizer = kind(peer.state.parameters, LR, weight_decay=weight_decay)
         peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
@@ -108,13 +107,13 @@ def test_members_keep_equal_references_through_lost_round():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("pace", [Pace(), Pace(4)], ids=str)
+@pytest.mark.parametrize("waiting_bits", [0, 4])
 @pytest.mark.parametrize("compression", ["2bit", "4bit", "8bit"])
 @pytest.mark.parametrize("is_set_later", [False, True])
-def test_mask_that_decays_does_not_shake_its_neighbours(compression, pace, is_set_later):
+def test_mask_that_decays_does_not_shake_its_neighbours(compression, waiting_bits, is_set_later):
     noise, start = torch.Generator().manual_seed(0), torch.zeros(81)
     start[0] = 0 if is_set_later else -1e9
-    swarm = LocalSwarm(2, [start, torch.zeros(9)], pace=pace, compression=compression)
+    swarm = LocalSwarm(2, [start, torch.zeros(9)], waiting_bits=waiting_bits, compression=compression)
     for peer in swarm.peers:
         peer.weights[0] = -1e9
         peer.state.optimizer = torch.optim.AdamW(peer.state.parameters, 1e-4)

@@ -17,7 +17,6 @@ from ray_gossip import config
 from ray_gossip.config import parse
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.gossip.engine import GossipEngine
@@ -72,21 +71,6 @@ def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
     engine.attach(VectorState(torch.zeros(4)))
     engine.join(num_initial_peers=2)
     return engine
-
-
-class Slow(Rounds):
-    """Takes 0.2 s for each round."""
-
-    def run_round(self, round):
-        threading.Timer(0.2, super().run_round, args=[round]).start()
-
-
-@pytest.mark.parametrize(("votes", "num_ended"), [((4, 4), 1), ((0, 0), 0)])
-def test_local_step_waits_for_its_round_only_if_swarm_has_voted_for_that(votes, num_ended):
-    engine = engine_on(network := Slow((0, 1)), "gossip.steps=auto")
-    members = zip(network.view.members, votes, strict=True)
-    network.view = MembershipView(tuple(each._replace(pace=Pace(bits)) for each, bits in members))
-    assert len(engine.after_step(2)) == num_ended
 
 
 def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> None:

@@ -4,13 +4,12 @@ import math
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.notifier import Notifier
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.layouts import LAYOUTS
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.pacing.host import CpuUsage, Wait, Work
+from ray_gossip.swarm.pacing.host import Wait, Work
 from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.swarm.protocol.group_formation import NOBODY, Lateness, Missing
 from ray_gossip.swarm.protocol.members import Member, MembershipView
@@ -20,19 +19,19 @@ STEP_S = 0.1
 
 
 class ScriptedHost:
-    def __init__(self, share="shared", *, vote=0, is_late=False, is_joining=False, **gossip):
+    def __init__(self, share="shared", *, waiting_bits=0, is_late=False, is_joining=False, **gossip):
         # What tests set:
         self.allreduce_s = 0.01
         self.late_s = 0.0  # until the groupmate comes to a round
         self.lateness = Lateness.AWAITED if share == "fixed" else Lateness.LATE
         self.agreed = {}  # where the group's plan differs from this peer's
+        self.waiting_bits = waiting_bits  # on which the group agrees, whatever this peer proposes
         self.result = {}
         self.on_note = lambda payload: None
-        self.core_wait_share = None  # None: a GPU
         self.device_ready_at = self.listens_until = 0.0
         self.called_round, self.num_long_pauses, self.num_collectives = -1, 0, None
         self.is_leaving = self.has_listened = False
-        mates = [Member(name, index, pace=Pace(vote), max_pause_s=600.0) for index, name in enumerate("BC", start=1)]
+        mates = [Member(name, index, max_pause_s=600.0) for index, name in enumerate("BC", start=1)]
         self.view = MembershipView(tuple(mates))
 
         # What they read:
@@ -47,6 +46,7 @@ class ScriptedHost:
         config = GossipConfig(**gossip)
         self.planner = RoundPlanner(config, BlockLayout(10**6, 10**6), LAYOUTS)
         self.planner.num_axes, self.planner.references = 1, {0: Reference(1)}
+        self.planner.agreed_waiting_bits = lambda round: self.waiting_bits
         self.pacer = Pacer(config, self, self.planner)
         self.pacer.set_share(share, is_starting=not is_late)
         if not is_joining:
@@ -91,6 +91,7 @@ class ScriptedHost:
         usual |= {"matchmaking_s": self.late_s, "allreduce_s": self.allreduce_s}
         result = RoundResult(**usual | {"plan": change_plan(self.plan, **self.agreed)} | self.result)
         self.result = {}
+        self.planner.end_round(result)
         self.pacer.timer.record_round_work(0.0)
         self.pacer.end_round(result, self.local_step)
 
@@ -126,9 +127,6 @@ class ScriptedHost:
 
     def is_device_behind(self, num_steps):
         return self.now < self.device_ready_at - num_steps * STEP_S
-
-    def cpu_usage(self):
-        return None if self.core_wait_share is None else CpuUsage(0.0, self.now * self.core_wait_share, 2)
 
     def needs_gain(self):
         return False

@@ -159,7 +159,12 @@ def test_wait_ends_even_if_the_member_never_marks_itself_as_paused(share):
 
 @pytest.mark.parametrize(
     ("options", "max_pause_s", "waits"),
-    [({"steps": 2}, 0, False), ({"steps": 2}, 9, True), ({"steps": 2, "delay": 1}, 0, True), ({"vote": 4}, 0, True)],
+    [
+        ({"steps": 2}, 0, False),
+        ({"steps": 2}, 9, True),
+        ({"steps": 2, "delay": 1}, 0, True),
+        ({"waiting_bits": 4}, 0, True),
+    ],
 )
 def test_fixed_interval_without_a_delay_waits_for_no_slow_guest(options, max_pause_s, waits):
     host = ScriptedHost("fixed", **options)

@@ -47,7 +47,7 @@ def test_model_is_outdated_if_it_has_missed_much_training(own, latest, is_outdat
 def record(tracker, *, round=100, interval=1, is_behind=False, outcome="averaged", age=100, **fields):
     """Records a round at local step 100."""
     plan = change_plan(LASTING_PLAN, worth=Worth(age=age), **fields)
-    result = RoundResult(round=round, outcome=outcome, plan=plan, is_behind=is_behind)
+    result = RoundResult(round=round, outcome=outcome, group=(0, 1), plan=plan, is_behind=is_behind)
     tracker.record_round(result, local_step=100, interval_steps=interval)
 
 

@@ -1,6 +1,5 @@
 """When rounds begin, when their means are applied, and how long steps wait. The clock is simulated."""
 
-import itertools
 import math
 
 import pytest
@@ -8,12 +7,9 @@ import pytest
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.reference import Reference
-from ray_gossip.swarm.pacing.host import CpuUsage
 from ray_gossip.swarm.protocol.group_formation import Lateness
-from ray_gossip.swarm.protocol.members import MembershipView
 from ray_gossip.swarm.protocol.round_plan import LOW_RANK
 from tests.unit.swarm.pacing.scripted_host import STEP_S, ScriptedHost
 
@@ -38,10 +34,10 @@ def test_delay_never_exceeds_an_interval_of_the_warmup():
 
 
 @pytest.mark.parametrize("share", ["fixed", "shared"])
-def test_automatic_interval_and_bits_fit_a_fixed_delay_whatever_others_vote(share):
-    host = ScriptedHost(share, delay=3, vote=4)
+def test_automatic_interval_and_bits_fit_a_fixed_delay_whatever_others_propose(share):
+    host = ScriptedHost(share, delay=3, waiting_bits=4)
     host.train(12)
-    assert (host.begun, host.delays, host.own.pace.bits) == ([3, 6, 9, 12], [3, 3, 3], 0)
+    assert (host.begun, host.delays, host.plan.pace.waiting_bits) == ([3, 6, 9, 12], [3, 3, 3], 0)
     assert host.pacer.describe_round().within_s == pytest.approx(3 * STEP_S)
     assert host.pacer.timer.groupmate_wait_s == pytest.approx(5 + 4 * STEP_S)
 
@@ -150,10 +146,10 @@ def test_peer_with_equal_steps_skips_to_the_swarms_round_once_it_is_far_behind(c
 # gossip.steps=auto
 
 
-def train_late(allreduce_steps, *, matchmaking_steps=0.0, core_wait_share=0.0, stalls_every=10**6):
+def train_late(allreduce_steps, *, matchmaking_steps=0.0, stalls_every=10**6):
     """Runs 1,000 rounds, and returns their usual staleness and the relative speed."""
     host = ScriptedHost()
-    host.core_wait_share, host.late_s = core_wait_share, matchmaking_steps * STEP_S
+    host.late_s = matchmaking_steps * STEP_S
     while len(host.delays) < 1000:
         host.allreduce_s = STEP_S * (20 if (len(host.delays) + 1) % stalls_every == 0 else allreduce_steps)
         host.train()
@@ -164,7 +160,7 @@ def train_late(allreduce_steps, *, matchmaking_steps=0.0, core_wait_share=0.0, s
     ("allreduce_steps", "staleness", "speed"),
     [(0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
 )
-def test_peer_waits_for_the_mean_only_while_that_costs_at_most_a_tenth(allreduce_steps, staleness, speed):
+def test_peer_waits_for_a_late_mean_only_if_that_usually_comes_soon(allreduce_steps, staleness, speed):
     found = train_late(allreduce_steps)
     assert found[0] == staleness
     assert found[1] > speed
@@ -178,14 +174,9 @@ def test_rare_long_rounds_do_not_end_the_waiting():
     assert train_late(1.05, stalls_every=50)[0] == 1
 
 
-@pytest.mark.parametrize(("core_wait_share", "staleness"), [(0.5, 1), (None, 2)])
-def test_waiting_is_free_on_saturated_cores_unless_a_gpu_idles(core_wait_share, staleness):
-    assert train_late(1.3, core_wait_share=core_wait_share)[0] == staleness
-
-
 @pytest.mark.parametrize(("reference", "num_steps"), [(Reference(1), 9), (Reference(1, num_missing=1), 1), (None, 1)])
 def test_step_does_not_wait_for_a_slow_groupmate_while_the_reference_is_built(reference, num_steps):
-    host = ScriptedHost(vote=4)
+    host = ScriptedHost(waiting_bits=4)
     host.planner.references = {0: reference} if reference else {}
     host.allreduce_s = 9 * STEP_S
     host.train()
@@ -194,7 +185,7 @@ def test_step_does_not_wait_for_a_slow_groupmate_while_the_reference_is_built(re
 
 @pytest.mark.parametrize(("usual_s", "limit_s"), [(0.01, 1.5), (0.5, 4.4)])
 def test_step_stops_waiting_for_a_round_that_takes_far_longer_than_usual(usual_s, limit_s):
-    host = ScriptedHost(vote=4)
+    host = ScriptedHost(waiting_bits=4)
     host.allreduce_s = host.late_s = usual_s
     host.train(3)
     host.allreduce_s = 100.0
@@ -202,35 +193,49 @@ def test_step_stops_waiting_for_a_round_that_takes_far_longer_than_usual(usual_s
 
 
 def test_limit_of_a_round_counts_from_the_arrival_of_the_slowest_member():
-    host = ScriptedHost("fixed", vote=4)
+    host = ScriptedHost("fixed", waiting_bits=4)
     host.late_s, host.allreduce_s = 10.0, 1.4
     assert (host.train(2), host.delays, host.pacer.round.awaited_s) == (11.4, [0], 10.0)
 
 
 def test_consensus_control_ends_the_waiting():
-    host = ScriptedHost(vote=4)
+    host = ScriptedHost(waiting_bits=4)
     host.result = {"interval_multiplier": 4}
     host.train(5)
     assert (host.begun, host.delays) == ([1, 5], [0])
 
 
-@pytest.mark.parametrize(("share", "late_s", "bits"), [("shared", 0, 4), ("shared", 0.3, 0), ("fixed", 0.3, 4)])
-def test_vote_counts_the_wait_for_a_slow_peer_unless_steps_are_equal(share, late_s, bits):
-    host = ScriptedHost(share, vote=4)
-    host.late_s, host.allreduce_s = late_s, 0.001
-    host.train(20)
-    assert host.own.pace.bits == bits
+def proposed_bits(host, *, allreduce_steps, num_steps=40):
+    host.allreduce_s = allreduce_steps * STEP_S
+    host.train(num_steps)
+    return host.plan.pace.waiting_bits
 
 
-@pytest.mark.parametrize(("vote", "wait_s"), [(0, 0.01), (4, 0.04)])
-@pytest.mark.parametrize("compression", ["auto", "8bit"])
-def test_voter_gets_the_wait_of_a_step_or_the_time_of_one_bit(monkeypatch, compression, vote, wait_s):
-    costs = []
-    monkeypatch.setattr(PaceVoter, "record_round", lambda self, cost, choices: costs.append(cost))
-    host = ScriptedHost("fixed", vote=vote, compression=compression)
-    host.allreduce_s, host.agreed = 0.04, {"bits": 4 if compression == "auto" else 8, "step_s": 0.3}
-    host.train(4)
-    assert (costs[-1].wait_s, costs[-1].bit_s, costs[-1].step_s) == pytest.approx((wait_s, 0.01, 0.3))
+@pytest.mark.parametrize("compression", ["4bit", "8bit"])
+def test_peer_proposes_to_wait_for_a_short_allreduce_and_changes_that_only_for_a_clear_gain(compression):
+    host = ScriptedHost(compression=compression)  # with two peers, late means cost 5 % more samples
+    durations = [0.055, 0.04, 0.055, 0.07, 0.055]
+    assert [proposed_bits(host, allreduce_steps=each) for each in durations] == [0, 4, 4, 0, 0]
+
+
+def test_single_long_allreduce_does_not_end_the_waiting():
+    host = ScriptedHost(waiting_bits=4)
+    assert proposed_bits(host, allreduce_steps=0.01) == 4
+    for _ in range(4):
+        assert proposed_bits(host, allreduce_steps=5, num_steps=1) == 4
+
+
+@pytest.mark.parametrize(("share", "num_axes", "bits"), [("shared", 1, 4), ("shared", 0, 0), ("fixed", 0, 4)])
+def test_slow_groupmate_ends_the_waiting_unless_it_can_listen_or_steps_are_equal(share, num_axes, bits):
+    host = ScriptedHost(share, waiting_bits=4, compression="4bit" if num_axes else "none")
+    host.planner.num_axes, host.late_s = num_axes, 0.3
+    assert proposed_bits(host, allreduce_steps=0.01) == bits
+
+
+def test_nobody_waits_if_a_member_cannot_afford_a_round_at_every_step():
+    host = ScriptedHost()
+    host.agreed = {"slow_work_s": 3 * STEP_S}
+    assert proposed_bits(host, allreduce_steps=0.01, num_steps=200) == 0
 
 
 @pytest.mark.parametrize(
@@ -257,9 +262,9 @@ def test_peer_asks_for_rarer_rounds_and_respects_such_requests():
 # Listening, devices and the end.
 
 
-@pytest.mark.parametrize(("vote", "limit_s"), [(0, STEP_S), (4, 1.5)])
-def test_listener_begins_a_round_only_once_it_has_the_missed_means(vote, limit_s):
-    host = ScriptedHost(vote=vote)
+@pytest.mark.parametrize(("waiting_bits", "limit_s"), [(0, STEP_S), (4, 1.5)])
+def test_listener_begins_a_round_only_once_it_has_the_missed_means(waiting_bits, limit_s):
+    host = ScriptedHost(waiting_bits=waiting_bits)
     host.has_listened, host.listens_until = True, math.inf
     assert (host.train(), host.begun) == (limit_s, [])
     host.listens_until = 0.0
@@ -268,7 +273,7 @@ def test_listener_begins_a_round_only_once_it_has_the_missed_means(vote, limit_s
 
 
 def test_overtaken_round_begins_again_in_the_same_step():
-    host = ScriptedHost(vote=4)
+    host = ScriptedHost(waiting_bits=4)
     host.train()
     host.result, host.called_round = {"is_overtaken": True}, 5
     host.train()
@@ -303,31 +308,13 @@ def test_round_that_never_ends_is_an_error_after_the_last_step():
         host.follow(host.pacer.finish_round(1))
 
 
-@pytest.mark.parametrize(
-    ("result", "agreed"), [({"outcome": "failed"}, {}), ({"fragment_share": 0.5}, {"num_stripes": 1})], ids=str
-)
-def test_failed_rounds_and_probes_do_not_count_in_the_vote(result, agreed):
+def test_failed_rounds_do_not_show_how_long_an_allreduce_takes():
     host = ScriptedHost()
-    host.allreduce_s, host.agreed = 0.0001, agreed
-    for _ in range(60):
-        host.result = result
+    host.allreduce_s = 0.0001
+    for _ in range(200):
+        host.result = {"outcome": "failed"}
         host.train()
-    assert host.own.pace.bits == 0
-    assert bool(host.pacer.timer.allreduces_s) == (host.pacer.round.interval_steps == 1) == bool(agreed)
-
-
-def test_costly_waits_pause_for_longer_each_time_unless_they_have_long_been_cheap():
-    host = ScriptedHost()
-
-    def pauses(allreduce_steps, num_rounds):
-        host.allreduce_s, host.delays = allreduce_steps * STEP_S, []
-        while len(host.delays) < num_rounds:
-            host.train()
-        return [len([*rounds]) for delay, rounds in itertools.groupby(host.delays) if delay == 2]
-
-    for _ in range(2):
-        pauses(0.5, 400)
-        assert pauses(1.4, 150)[:3] == [15, 31, 63]
+    assert (host.plan.pace.waiting_bits, [*host.pacer.timer.allreduces_s]) == (0, [])
 
 
 def test_peer_waits_after_the_next_step_only_with_a_round_at_every_step_and_for_one_step_at_most():
@@ -350,37 +337,18 @@ def test_automatic_interval_grows_beyond_a_fixed_delay_but_not_for_a_slow_link()
 
 
 @pytest.mark.parametrize(("gossip", "bits"), [({"delay": 0}, 4), ({"overlap": False}, 4), ({"delay": 1}, 0)])
-def test_peers_vote_and_follow_the_vote_unless_means_must_be_late(gossip, bits):
-    host = ScriptedHost(vote=4, **gossip)
+def test_peers_propose_to_wait_and_do_so_unless_means_must_be_late(gossip, bits):
+    host = ScriptedHost(waiting_bits=4, **gossip)
     host.allreduce_s = 0.001
     host.train(20)
-    assert (host.own.pace.bits, host.pacer.round.pace.bits) == (bits, bits)
+    assert (host.plan.pace.waiting_bits, host.pacer.round.waiting_bits) == (bits, bits)
 
 
-def test_vote_changes_no_fixed_interval_and_a_delay_in_steps_ignores_the_seconds():
-    fixed, timed = ScriptedHost(steps=3, vote=4), ScriptedHost(seconds=0.25, delay=2)
+def test_waiting_changes_no_fixed_interval_and_a_delay_in_steps_ignores_the_seconds():
+    fixed, timed = ScriptedHost(steps=3, waiting_bits=4), ScriptedHost(seconds=0.25, delay=2)
     fixed.train(8)
     timed.train(8)
     assert (fixed.delays, timed.delays) == ([1, 1], [2, 2])
-
-
-@pytest.mark.parametrize(("network_cpu_s", "bit_s"), [(0.01, 0.01), (0.03, 0.0)])
-def test_voter_learns_what_the_peers_of_a_machine_need_of_its_cores(monkeypatch, network_cpu_s, bit_s):
-    calls = []
-    monkeypatch.setattr(PaceVoter, "record_round", lambda self, *arguments: calls.append(arguments))
-    host = ScriptedHost(group_size=3)
-    host.cpu_usage, host.needs_gain = lambda: CpuUsage(0.05 * host.local_step, 0.0, 1), lambda: True
-    far = host.view.members[0]._replace(peer_index=3, node="far")
-    host.view = MembershipView((*host.view.members, far, far._replace(peer_index=4, is_done=True)))
-    host.allreduce_s, host.agreed = 0.04, {"bits": 8, "num_stripes": 2, "share": 0.5, "slow_work_s": 0.095}
-    for _ in range(30):
-        host.result = {"cpu_s": network_cpu_s, "fragment_share": 0.5}
-        host.train()
-    cost, choices = calls[-1]
-    assert (cost.machine_s, cost.bit_s, cost.slowest_work_s) == pytest.approx(
-        (2 * (0.05 + network_cpu_s), bit_s, 0.095)
-    )
-    assert choices == (3, 3, True, False, False)
 
 
 @pytest.mark.parametrize(("steps", "slowest_step_s", "within_s"), [(1, 0.1, 0.1), (8, 0.1, 0.4), (8, 0.7, 0.7)])
@@ -411,10 +379,10 @@ def test_last_round_awaits_a_slow_member_before_it_has_a_deadline():
 
 
 def test_wait_for_the_device_is_no_cost_of_a_round():
-    host = ScriptedHost(vote=4)
+    host = ScriptedHost(waiting_bits=4)
     host.allreduce_s, host.device_ready_at = 2.0, 1.1
     host.train()
-    assert (host.delays, host.pacer.round.waited_s) == ([0], pytest.approx(1.0, abs=0.002))
+    assert (host.delays, host.pacer.round.blocked_s) == ([0], pytest.approx(1.0, abs=0.002))
 
 
 def test_slow_member_is_still_awaited_after_an_interval_that_is_longer_than_max_pause_s():
@@ -425,7 +393,7 @@ def test_slow_member_is_still_awaited_after_an_interval_that_is_longer_than_max_
 
 
 def test_steps_that_wait_for_a_long_allreduce_keep_a_round_at_every_step():
-    host = ScriptedHost("fixed", vote=4)
+    host = ScriptedHost("fixed", waiting_bits=4)
     host.allreduce_s = 0.5
     host.train(6)
     assert host.begun == [2, 3, 4, 5, 6]

@@ -3,7 +3,6 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.protocol.members import MembershipView, Roster, SwarmProgress
 from ray_gossip.swarm.protocol.messages import Packet, Records
 from ray_gossip.swarm.protocol.rounds import Round
@@ -66,21 +65,10 @@ def test_peer_learns_that_it_was_replaced():
     assert peer.membership.is_replaced
 
 
-def test_swarm_follows_the_median_vote_of_those_that_train():
-    def pace_of(*votes, **fields):
-        members = [member(str(index), index, pace=Pace(bits)) for index, bits in enumerate(votes)]
-        return MembershipView((*members[:-1], members[-1]._replace(**fields))).pace.bits
-
-    assert [pace_of(8, 4, 0), pace_of(0, 0, 8), pace_of(0, 8, 2), pace_of(0, 4)] == [4, 0, 2, 4]
-    assert pace_of(0, 0, 4, 4, is_done=True) == 0
-    assert pace_of(4) == 0, "a peer that is alone has nothing to wait for"
-
-
 def test_view_leaves_out_members_that_have_finished():
     members = member("A", 0), member("B", 1), member("C", 2)
     finished = member("D", 3, max_pause_s=9.0, is_done=True)
     view = MembershipView((*members, finished))
     assert (view.has_equal_steps, view.find_training(3)) == (False, None)
-    assert view.num_training_by_node == {"": 3}
     assert view.training_in_round(-1) == members
     assert len(MembershipView((*members, finished._replace(status="left", last_round=4))).training_in_round(4)) == 4

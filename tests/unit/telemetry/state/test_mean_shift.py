@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 import torch
 
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec import slice_mean
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
@@ -77,7 +76,7 @@ def test_rounds_that_keep_the_mean_give_no_warning(options, disagreement):
 @pytest.mark.thorough
 @pytest.mark.parametrize("is_faulty", [False, True])
 def test_gain_counts_as_a_part_of_the_local_steps(is_faulty, monkeypatch):
-    swarm = make_swarm(compression="4bit", pace=Pace(4), average_second_moments=False)
+    swarm = make_swarm(compression="4bit", waiting_bits=4, average_second_moments=False)
     for peer in swarm.peers:
         peer.state.optimizer = torch.optim.AdamW(peer.state.parameters, 1e-4)
         peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
