@@ -378,9 +378,10 @@ class SimulatedPeer:
             return
 
         self._schedule_round()
-        number = max(self._next_round, self.membership.progress.latest_round - 1)  # groups may be one round apart
+        latest = self.membership.progress.latest_round
+        number = self._next_round if latest <= self._next_round + 1 else latest  # groups may be one round apart
         wait_s = max(_MIN_WAIT_S, self._interval_s)
-        self._round = Round(number=number, wait_s=wait_s, interval_s=self._interval_s, plan=_PLAN)
+        self._round = Round(number=number, wait_s=wait_s, plan=_PLAN)
         self.protocol.rounds.begin(self._round)
 
         if standing := self.protocol.rounds.header(1.0):

@@ -136,7 +136,7 @@ NoticeCode = Literal[
     "warning.pace",  # rounds begin later than the config asks for
     "warning.stall",  # local steps wait for rounds for more than a quarter of the time
     "warning.distance",  # the consensus distance keeps growing
-    "warning.mean_shift",  # rounds move the swarm's mean
+    "warning.mean_shift",  # rounds have moved the swarm's mean; only in the events of versions up to 0.3
     "warning.apart",  # the initial peers built different models
     "warning.restored",  # peers have diverged
     "warning.data",  # steps wait for their batches

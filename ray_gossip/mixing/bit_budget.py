@@ -18,6 +18,7 @@ LOW_RANK_BITS = 4  # for each coefficient
 STEP_SHARE = 0.9  # of a local step, for the all-reduce; the rest is for forming the group
 
 _RECENT_ROUNDS = 9
+_MAX_CROWDING = 3.0  # how many times longer an all-reduce may take on busy cores
 _NUM_PROBES = 3
 _PROBE_EVERY = 32  # rounds
 
@@ -68,8 +69,10 @@ class BitBudget:
         """Returns how long an all-reduce of these bits would take, or infinity before the first. None: the usual.
 
         The fastest recent one counts. The others have competed with steps for the cores, which ends when steps wait.
+        If the last two have both taken far longer, the link or the members have changed.
         """
-        return min([seconds * (bits or sent) / sent for sent, seconds in self._recent], default=math.inf)
+        durations_s = [seconds * (bits or sent) / sent for sent, seconds in self._recent] or [math.inf]
+        return max(min(durations_s), min(durations_s[-2:]) / _MAX_CROWDING)
 
     def record(self, *, bits: float, seconds: float, is_smallest: bool) -> None:
         """Records an all-reduce that sent `bits` for each parameter of the model."""

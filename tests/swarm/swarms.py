@@ -112,7 +112,7 @@ def next_round(peer: GossipPeer) -> int:
 
 
 def _go_on_at(peer: GossipPeer, round: int) -> None:
-    peer.engine.pacer.timer.end_round(round - 1, interval_multiplier=1, position=float(peer.step))
+    peer.engine.pacer.timer.skip_past(round - 1)
 
 
 def at_one_round(peers: RemotePeerGroup) -> RemotePeerGroup:

@@ -32,7 +32,7 @@ class MissedRound(NamedTuple):
 class RoundResult:
     """The result of a round, which is filled in while the round runs. The answer is in shared memory."""
 
-    round: int  # later than the round that was begun if this peer had to catch up
+    round: int
     outcome: Outcome
     causes: Causes = ()  # includes groupmates without which the round went on
     group: tuple[int, ...] = ()  # peer indices
@@ -43,7 +43,6 @@ class RoundResult:
     sketch_before: tuple[float, ...] = ()
     sketch_after: tuple[float, ...] = ()
     interval_multiplier: int = 1  # set by consensus control; it applies to the next interval
-    is_early: bool = False  # the peer skipped ahead to this round and was scheduled alone in it
     is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream

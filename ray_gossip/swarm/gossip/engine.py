@@ -189,7 +189,6 @@ class GossipEngine(PeerEngine):
             local_step=local_step,
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
             wait_s=pacer.timer.groupmate_wait_s,
-            interval_s=pacer.timer.interval_s,
             reference_ids=self.codec.planner.reference_ids,
             update_sample=self.gain_control.take_sample(state, round),
         )

@@ -184,10 +184,6 @@ class PacerHost:
         return None if pending is None else pending.sent_at_s
 
     @property
-    def forming_round(self) -> int:
-        return self._signals.forming_round
-
-    @property
     def missing(self) -> Missing:
         return self._signals.missing
 

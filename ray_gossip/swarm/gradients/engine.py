@@ -156,7 +156,7 @@ class GradientEngine(PeerEngine):
             gradients = GradientPlan(self.history, min(trained_ms, MAX_SHORT_COUNT), begins_iteration, is_behind)
             plan = RoundPlan(self._encode(is_behind=is_behind), self.history.digest, gradients=gradients)
             own = self._describe_step(positions, compute_s, is_behind=is_behind)
-            request = RoundRequest(plan, self.history.round, local_step, float(weight), self.gossip.max_pause_s, 0.0)
+            request = RoundRequest(plan, self.history.round, local_step, float(weight), self.gossip.max_pause_s)
             request = request._replace(step_state=to_wire(own))
             if len(self._script.models) > 1:  # their swarms would have to replay the same number of iterations
                 request = request._replace(invited=self._find_invited(), replays=False)

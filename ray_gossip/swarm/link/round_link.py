@@ -35,7 +35,6 @@ class RoundRequest(NamedTuple):
     local_step: int
     weight: float
     wait_s: float  # see `Round`
-    interval_s: float
     reference_ids: tuple[int, ...] = ()  # see `RoundPlanner`
     update_sample: bytes = b""  # a new one, for the next comparison; see `Header`
     step_state: bytes = b""  # see `Header`

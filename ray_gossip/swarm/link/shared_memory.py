@@ -76,8 +76,7 @@ class SharedSignals:
     is_in_allreduce = _Signal(7)
     last_heartbeat_ns = _Signal(8)
     _missing = _Signal(9)  # the trainer resets it before each round
-    forming_round = _Signal(12)
-    last_download_ns = _Signal(13)  # when a download last got further than any before it
+    last_download_ns = _Signal(12)  # when a download last got further than any before it
     num_long_pauses = _Signal(10)  # in which the others have stopped waiting for the trainer
 
     def __init__(self, values: NDArray[np.int64]) -> None:

@@ -147,7 +147,6 @@ class RoundRunner:
         round = Round(
             number=request.round,
             wait_s=request.wait_s,
-            interval_s=request.interval_s,
             plan=plan,
             awaits_groupmates=lambda: bool(self._signals.awaits_groupmates),
             excuse=lambda: self._reason_to_skip_round(is_finite=math.isfinite(norm)),
@@ -163,12 +162,11 @@ class RoundRunner:
 
         try:
             agreed = self._run_stages(round, request.weight, result)
-            result.round = round.number
             self._describe_mean(plan.format, agreed, result)
         except RoundAborted as ended:
             result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
 
-        result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
+        result.num_axes = round.num_axes
         with self._lock:
             self._end_round()
             self.listener.pace = plan.pace
@@ -338,7 +336,6 @@ class RoundRunner:
                 if (group := self._protocol.rounds.group()) is not None:
                     return group
                 self._is_forming_group = bool(round.stages)
-                self._signals.forming_round = round.number
                 self._signals.missing = self._protocol.rounds.missing
             if not round.stages:
                 return self._run_in_event_loop(

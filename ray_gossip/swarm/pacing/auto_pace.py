@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import deque
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.pace import PaceChoices, auto_interval, does_low_rank_pay
@@ -15,6 +16,7 @@ from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.host import Host
 from ray_gossip.swarm.pacing.round_timing import RoundTimer
 
+_RECENT_ROUNDS = 16
 _HYSTERESIS = 0.8  # discounts the waits of a peer that already waits, so that noise rarely changes the pace
 _LOW_RANK_TRIAL, _LOW_RANK_PAUSE = 16, 512  # rounds that measure its work, and until the next try if that is too much
 _TOLERATED_STEPS = 0.5  # with equal steps, peers wait this long for a mean before they lengthen the interval
@@ -36,6 +38,7 @@ class AutoPace:
         self._planner = planner
         self._has_skewed_shards = has_skewed_shards
         self.waiting_bits = 0
+        self._waits_s = deque([0.0] * _RECENT_ROUNDS, _RECENT_ROUNDS)  # of steps, for late members
         self._num_rounds = self._num_low_rank_rounds = 0
         self._low_rank_resumes_at = 0  # in rounds
 
@@ -55,6 +58,7 @@ class AutoPace:
         if result.plan is None or not self._timer.usual_step_s:
             return
 
+        self._waits_s.append(result.matchmaking_s if self._timer.is_waiting else 0.0)
         if result.plan.format.rank and not self._gossip.fixed_rank:
             self._check_work_of_low_rank()
         if self._gossip.may_wait_at_every_step and len(self._host.view.training) > 1:
@@ -79,9 +83,13 @@ class AutoPace:
             has_skewed_shards=self._has_skewed_shards,
         )
 
-        # A slow member of a lasting group listens, and with equal steps the run waits for that member anyway.
-        for_members_s = 0.0 if planner.num_axes or has_equal_steps else timer.mean_matchmaking_s
-        for_members_s = max(for_members_s, timer.slowest_work_s - timer.usual_work_s)
+        if has_equal_steps:  # the run waits for a slow member anyway
+            for_members_s = 0.0
+        elif planner.num_axes:  # a slow member listens, so only steps that wait show what is left of that cost
+            for_members_s = statistics.fmean(self._waits_s) - timer.usual_core_wait_s  # others use a shared core
+        else:
+            for_members_s = timer.mean_matchmaking_s
+        for_members_s = max(0.0, for_members_s, timer.slowest_work_s - timer.usual_work_s)
         wait_s = {bits: for_members_s + planner.predict_allreduce_s(bits) for bits in choices.waiting_bits()}
         if self.waiting_bits in wait_s:
             wait_s[self.waiting_bits] *= _HYSTERESIS

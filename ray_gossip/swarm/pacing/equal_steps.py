@@ -212,14 +212,14 @@ class EqualSteps:
         """Sends a `Question` about the round in flight."""
         step = self.step_at(local_step) if self.is_enabled else 0
         rounds = self._history.rounds_with(member.peer_index)
-        question = Question(self._host.forming_round, step, self._count_collectives(), rounds)
+        question = Question(self._begun_round, step, self._count_collectives(), rounds)
         if member.has_equal_steps or question.num_collectives is not None:
             self._host.send_note(member.peer_id, _QUESTION + to_wire(question))
 
     def has_caught_up(self, member: Member, local_step: int) -> bool:
         """Returns whether a member has taken as many steps without coming, so that it may be waiting for this peer."""
         answer = self.answers.get(member.peer_id, Answer())
-        return self.is_enabled and answer.step >= self.step_at(local_step) and answer.round < self._host.forming_round
+        return self.is_enabled and answer.step >= self.step_at(local_step) and answer.round < self._begun_round
 
     def on_note(self, sender: str, payload: bytes) -> None:
         """Handles a note that begins with `NOTE_PREFIX`. It runs while the training thread may be blocked."""

@@ -68,10 +68,6 @@ class Host(Protocol):
         """When the network process got it: infinite while the device writes its message, None without a round."""
 
     @property
-    def forming_round(self) -> int:
-        """The round that lacks a member. It is later than the trainer's if the network process has had to catch up."""
-
-    @property
     def missing(self) -> Missing: ...
 
     @property

@@ -40,7 +40,7 @@ _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
 _MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # a step waits for its round at most 1.5 s, or 4 usual steps and rounds
 _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 _NEAR_STEPS = 1.25  # a late mean that usually comes within so many steps is worth the wait
-_MAX_STAGES = 16  # of one round: the axes of an exact round, and the skips of a late peer
+_MAX_STAGES = 16  # of an exact round
 _MIN_POLL_S, _MAX_POLL_S, _POLL_SHARE = 0.02, 0.5, 0.25  # of the wait so far
 _DEVICE_POLL_S = 0.001
 _ON_ITS_WAY_BACK = {Code.CAME_LATE, Code.CATCHING_UP}
@@ -453,13 +453,7 @@ class Pacer:
             self._is_idle = self._may_idle(result)
             timer.record_slow_work(result.round, result.plan.pace.slow_work_s if result.plan else 0.0)
             timer.update_auto_interval(has_averaged=not self._is_idle)
-        timer.end_round(
-            result.round,
-            interval_multiplier=result.interval_multiplier,
-            position=self._position(local_step),
-            is_early=result.is_early,
-            causes=result.causes,
-        )
+        timer.end_round(interval_multiplier=result.interval_multiplier, causes=result.causes)
         self.equal_steps.end_round(result, began_at=round.local_step)
 
         # Later rounds.

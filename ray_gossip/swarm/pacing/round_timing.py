@@ -130,23 +130,13 @@ class RoundTimer:
         self.next_round = max(self.next_round, round + 1)
         self._came_late = False
 
-    def end_round(
-        self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False, causes: Causes = ()
-    ) -> None:
-        """Records the end of a round, which is later than the one that was begun if this peer had to catch up.
-
-        Args:
-            is_early: the others have not begun this round yet, and will within one interval.
-            causes: why it did not average.
-        """
+    def end_round(self, *, interval_multiplier: int, causes: Causes = ()) -> None:
+        """Records the end of a round, and why it did not average."""
         codes = cause_codes(causes)
         self._came_late = Code.CAME_LATE in codes
         self._has_groupmate_ahead = Code.AHEAD in codes
         if self._came_late:
             self.follow_calls()
-        if round >= self.next_round:
-            self._last_round_position = position + (self.interval_before_round(round) if is_early else 0.0)
-            self.next_round = round + 1
         self.interval_multiplier = interval_multiplier
 
     def record_step_duration(self, step_s: float, *, core_wait_s: float = 0.0) -> None:

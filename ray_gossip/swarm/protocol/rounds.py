@@ -1,11 +1,9 @@
 """The states of a peer's round, from its number to the group of each all-reduce.
 
-             ┌─ came too late: on to the swarm's next round ─┐
-             ▼                                               │
-begin ──► FORMING ───────────────────────────────────────────┤
-             ▲ │ all have proposed the same group            │ too few have come, or this peer cannot take part
-  next stage │ ▼                                             ▼
-           FORMED: the host runs the all-reduce           ABORTED
+begin ──► FORMING ──────────────────────────────► ABORTED
+             ▲ │          too few have come, or this peer has come too late or cannot take part
+  next stage │ ▼ all have proposed the same group
+           FORMED: the host runs the all-reduce
 """
 
 from __future__ import annotations
@@ -33,10 +31,9 @@ from ray_gossip.swarm.protocol.group_formation import NOBODY, Group, GroupFormat
 from ray_gossip.swarm.protocol.members import Member, Slot, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 from ray_gossip.swarm.protocol.messages import MAX_AXES, Header, Proposal, Stage
-from ray_gossip.swarm.protocol.round_plan import RoundKind, RoundPlan
+from ray_gossip.swarm.protocol.round_plan import RoundPlan
 from ray_gossip.swarm.protocol.slots import assign_slots, claimed_slot, keep_grid
 
-_MAX_SKIPS = 3  # how often a late peer may skip to a later round
 _NEW_GRID_TURNS = 4  # of all axes, within which each new group has surely met
 _MAX_NAMED = 16  # finished members that the causes of a round name
 
@@ -54,9 +51,8 @@ class RoundAborted(Exception):
 class Round:
     """The round in flight."""
 
-    number: int  # grows if the peer has to catch up
+    number: int
     wait_s: float  # for groupmates that are late
-    interval_s: float = 0.0  # until this peer's next round is due
     plan: RoundPlan
     # Returns whether it still waits beyond `wait_s` for members with equal steps. The trainer's deadline ends that.
     awaits_groupmates: Callable[[], bool] = lambda: False
@@ -69,19 +65,12 @@ class Round:
     num_axes: int | None = None  # see `num_lasting_groups`; None in an exact round
     position: int = 0  # of the current stage
     stands: bool = False  # the group of that stage stood when the stage began
-    num_skips: int = 0
-    calls_at: float = -math.inf  # after a skip, the peer calls nobody before this time
     aborted: RoundAborted | None = None
     holders: Sequence[str] = ()  # of the reference that the group keeps, if this peer lacks it
 
     def weight_of(self, samples: float) -> float:
         """Returns this peer's weight in the mean. Exact rounds use 1: later stages lack the weights of whole groups."""
         return 1.0 if self.plan.format.kind == "exact" else samples
-
-    @property
-    def is_early(self) -> bool:
-        """Whether this peer has skipped ahead to a round in which it is scheduled alone."""
-        return self.num_skips > 0 and [len(group) for group in self.stages] == [1]
 
 
 class Rounds:
@@ -119,12 +108,24 @@ class Rounds:
         self._regrouped_in = -math.inf  # the round in which that last gave another grid
 
     def begin(self, round: Round) -> None:
-        """Begins a round. A peer that is several rounds behind skips to the swarm's, unless its groups await it."""
-        latest = self._membership.progress.latest_round
-        is_behind = latest > round.number + 1 and self._fits_any_round and not self._membership.own.is_awaited
-        round.number = max(latest if is_behind else round.number, self._membership.own.from_round)
+        """Begins a round, and calls the others to it."""
+        membership = self._membership
         self._round = round
-        self._begin_first_stage(round)
+        membership.record_progress(round=round.number)
+        if membership.own.left:  # it left just as this round began
+            round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
+            return
+
+        round.stages, round.num_axes = self._scheduled_groups(round.number)
+        if round.number < self._regrouped_in + _NEW_GRID_TURNS * (round.num_axes or 0) * self._gossip.fragments:
+            round.plan = round.plan._replace(recovery=round.plan.recovery._replace(has_new_grid=True))
+        membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
+        if round.stages:
+            self._begin_stage(round)
+        else:
+            self._formation = None
+            if excuse := round.excuse():
+                round.aborted = _error_for_excuse(excuse)
 
     def begin_next_stage(self) -> None:
         assert self._round is not None
@@ -194,12 +195,6 @@ class Rounds:
     def withdrawn(self) -> Sequence[Member]:
         """The members that left the group of the current stage after it had formed."""
         return self._formation.withdrawn if self._formation is not None else ()
-
-    @property
-    def _fits_any_round(self) -> bool:
-        """Whether all rounds have the same plan, so that the message of one can serve another."""
-        gossip = self._gossip
-        return not gossip.is_quantized and gossip.fragments == 1 and (gossip.bits == 32 or not gossip.exact_every)
 
     # ---- events ---------------------------------------------------------------------------------------------------
 
@@ -273,37 +268,12 @@ class Rounds:
         round, formation = self._round, self._formation
         if round is None or formation is None or round.aborted is not None:
             return math.inf
-        is_calling = self._membership.clock() >= round.calls_at
-        if is_calling:
-            self._membership.record_progress(round=round.number)
         next_at = formation.advance()
         if formation.has_ended and formation.group is None:
-            self._skip_or_abort(round, formation)
-            return self.advance()
-        return next_at if is_calling else min(next_at, round.calls_at)
+            round.aborted = RoundAborted("alone", *self._causes_of_no_group(round, formation))
+        return next_at
 
     # ---- transitions ----------------------------------------------------------------------------------------------
-
-    def _begin_first_stage(self, round: Round) -> None:
-        membership = self._membership
-        if membership.clock() >= round.calls_at:
-            membership.record_progress(round=round.number)
-        if membership.own.left:  # it left just as this round began
-            round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
-            return
-        if self._gossip.exact_every and self._fits_any_round:  # it may have skipped
-            kind: RoundKind = "exact" if self._gossip.is_exact_round(round.number) else "weights"
-            round.plan = round.plan._replace(format=round.plan.format._replace(kind=kind))
-        round.stages, round.num_axes = self._scheduled_groups(round.number)
-        if round.number < self._regrouped_in + _NEW_GRID_TURNS * (round.num_axes or 0) * self._gossip.fragments:
-            round.plan = round.plan._replace(recovery=round.plan.recovery._replace(has_new_grid=True))
-        membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
-        if round.stages:
-            self._begin_stage(round)
-        else:
-            self._formation = None
-            if excuse := round.excuse():
-                round.aborted = _error_for_excuse(excuse)
 
     def _begin_stage(self, round: Round) -> None:
         scheduled = round.stages[round.position]
@@ -317,7 +287,7 @@ class Rounds:
         is_enough = not absent or (
             round.plan.format.kind != "exact" and len(expected) >= self._gossip.resolved_min_group_size
         )
-        round.stands = has_stood and is_enough and not excuse and not round.num_skips
+        round.stands = has_stood and is_enough and not excuse
         self._formation = formation = GroupFormation(
             self._membership,
             stage,
@@ -326,7 +296,7 @@ class Rounds:
             min_size=len(scheduled)
             if self._gossip.is_exact_round(round.number)
             else self._gossip.resolved_min_group_size,
-            deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
+            deadline=self._membership.clock() + round.wait_s,
             plan=round.plan,
             awaits_groupmates=round.awaits_groupmates,
             excuse=excuse,
@@ -358,27 +328,13 @@ class Rounds:
             return Cause(code, peer_index=member.peer_index)
         return None
 
-    def _skip_or_abort(self, round: Round, formation: GroupFormation) -> None:
-        """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
+    def _causes_of_no_group(self, round: Round, formation: GroupFormation) -> list[Cause]:
+        if formation.later_round is None or round.position > 0:
+            return [Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent]
 
-        In that round it calls the others only after a whole interval. Otherwise a peer that is always late would make
-        them run rounds back to back. With a fixed delay or equal steps, or if its message fits only the original round,
-        the peer does not wait, and trains on until it is called.
-        """
-        later = formation.later_round if round.position == 0 else None
-        is_in_order = self._gossip.fixed_delay is not None or self._membership.own.is_awaited
-        if later is None:
-            round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
-        elif round.num_skips == _MAX_SKIPS or is_in_order or not self._fits_any_round:
-            # The news that a peer has caught up needs a moment to spread.
-            own_index = self._membership.own.peer_index
-            returning = [Cause(Code.CATCHING_UP, peer_index=own_index)] * round.plan.recovery.is_returning
-            round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)), *returning)
-        else:
-            round.num_skips += 1
-            round.number = max(later, self._membership.progress.latest_round)
-            round.calls_at = self._membership.clock() + round.interval_s
-            self._begin_first_stage(round)
+        # The news that a peer has caught up needs a moment to spread.
+        returning = Cause(Code.CATCHING_UP, peer_index=self._membership.own.peer_index)
+        return [Cause(Code.CAME_LATE, str(formation.later_round)), *[returning] * round.plan.recovery.is_returning]
 
     def _causes_of_being_alone(self, round: int) -> list[Cause]:
         view, own_id = self._membership.view, self._membership.own.peer_id

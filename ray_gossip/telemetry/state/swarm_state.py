@@ -37,7 +37,6 @@ from ray_gossip.events.records import (
     Usage,
 )
 from ray_gossip.mixing import spread_of_sketches
-from ray_gossip.telemetry.state.mean_shift import MeanShift
 from ray_gossip.telemetry.state.symptom_tally import RoundTotals
 from ray_gossip.text import format_count
 
@@ -52,7 +51,7 @@ class SwarmRound(Record):
     consensus_distance_before: float  # over those peers' snapshots
     consensus_distance: float  # over those peers' parameters after the round
     contraction: float | None  # (after / before)^2, the factor of the squared spread; None when there was no spread
-    mean_shift: float | None = None  # how far rounds have moved the swarm's mean, relative to the local steps
+    mean_shift: float | None = None  # only in the events of versions up to 0.3
     swarm_step: int | None = None  # at the snapshots, if the peers share their work
 
 
@@ -286,7 +285,6 @@ class SwarmState:
         self.events = deque[News](maxlen=_MAX_EVENTS)  # the latest events to show to the user, in order
         self.silence: Collection[str] = ()  # the codes of the notices that the user does not want to see
         self.num_events = 0  # including those that `events` has dropped
-        self._mean_shift = MeanShift()
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
         self._matching_peers: dict[str, list[int]] = {}  # see `any_peer_matches`
 
@@ -616,7 +614,6 @@ class SwarmState:
             consensus_distance_before=before,
             consensus_distance=after,
             contraction=(after / before) ** 2 if before > 0 and has_measured_change else None,
-            mean_shift=self._mean_shift.add_round(reports, distance=before) if has_measured_change else None,
             swarm_step=None if self.swarm_step is None else median_low(map(self.step_of, reports)),
         )
 

@@ -35,7 +35,6 @@ from ray_gossip.telemetry.warnings.rounds import (
     FailedRoundsDetector,
     IsolatedPeerDetector,
     LateRoundsDetector,
-    MeanShiftDetector,
     OutlierDetector,
     StalledStepsDetector,
 )
@@ -89,7 +88,6 @@ DETECTORS: tuple[type[Detector], ...] = (
     LateRoundsDetector,
     StalledStepsDetector,
     DriftDetector,
-    MeanShiftDetector,
     DifferentInitialModelDetector,
     DivergedPeerDetector,
     DataWaitDetector,

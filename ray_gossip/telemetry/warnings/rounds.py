@@ -348,20 +348,5 @@ class DriftDetector(Detector):
         return fix
 
 
-class MeanShiftDetector(Detector):
-    """Rounds move the swarm's mean by a sizeable share of what training does, although they should keep it."""
-
-    kind = "mean_shift"
-    MAX_SHARE = 0.25
-
-    def observe(self, record: Record) -> None:
-        if self.gossip.weight_by_samples or self.gossip.robust != "none":  # these move the plain mean on purpose
-            return
-        if isinstance(record, SwarmRound) and record.mean_shift is not None and record.mean_shift > self.MAX_SHARE:
-            fix = "set gossip.compression=none, and report this" if self.gossip.is_compressed else "report this"
-            text = f"rounds have moved the swarm's mean by {record.mean_shift:.0%} of what training did"
-            self.warn(f"{text}, so progress may be lost; {fix} as a bug", first_round=record.round)
-
-
 def _describe_round_duration(report: RoundReport) -> str:
     return f"a round takes {report.matchmaking_s:.2g} s to meet and {report.allreduce_s:.2g} s to average"

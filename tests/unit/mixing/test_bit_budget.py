@@ -45,3 +45,11 @@ def test_budget_recovers_within_few_rounds_after_link_recovers():
     budget = BitBudget()
     assert sent_bits(lambda sent: 100.0 * sent, budget=budget) < 0.2
     assert sent_bits(lambda sent: 0.05 + sent / 100, budget=budget, num_rounds=60) == 32
+
+
+def test_prediction_ignores_busy_cores_but_soon_follows_a_link_that_has_become_slow():
+    budget, predicted_s = BitBudget(), []
+    for seconds in (0.01, 0.02, 0.02, 3.0, 3.0):
+        budget.record(bits=2, seconds=seconds, is_smallest=False)
+        predicted_s.append(budget.predict_s(4))
+    assert predicted_s == pytest.approx([0.02, 0.02, 0.02, 0.02, 2.0])

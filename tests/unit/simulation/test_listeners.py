@@ -42,8 +42,12 @@ def test_slow_peers_hold_up_no_group_and_the_swarm_keeps_their_steps(slowness, g
     assert {(each.outcome, len(each.group)) for peer in trainers for each in peer.reports} == {("averaged", group_size)}
 
     weights = [float(each.weights.mean()) for each in trainers]
-    assert fmean(weights) == pytest.approx(fmean(len(each.steps) for each in trainers), rel=0.03)
     assert max(weights) - min(weights) < 20 / alpha
+
+    # The swarm's mean is off while only some members have applied a round, so the models first come together.
+    training.is_learning, num_steps = False, fmean(len(each.steps) for each in trainers)
+    training.run(80 * STEP_S)
+    assert fmean(float(each.weights.mean()) for each in trainers) == pytest.approx(num_steps, rel=0.03)
 
 
 @simulated

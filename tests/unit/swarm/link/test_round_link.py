@@ -18,7 +18,7 @@ def link():
 
 
 def start(link, round):
-    pending = PendingRound(link, RoundRequest(LASTING_PLAN, round, 5, 1.0, 2.0, 3.0), on_view=print)
+    pending = PendingRound(link, RoundRequest(LASTING_PLAN, round, 5, 1.0, 2.0), on_view=print)
     pending.send()
     assert link.take_request() == pending.request
     return pending

@@ -75,7 +75,6 @@ class ScriptedHost:
                 case Work.BEGIN_ROUND:
                     number = self.pacer.begin_round(self.local_step).number
                     self.plan = self.pacer.add_steps_to_plan(self.planner.choose(number, self.pacer.describe_round()))
-                    self.forming_round = number
                     self.begun.append(self.local_step)
                     self.sent_at_s = self.now
                 case Work.APPLY_ROUND:

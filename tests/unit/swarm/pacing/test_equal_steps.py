@@ -207,12 +207,6 @@ def test_time_in_which_the_waiter_was_suspended_hardly_counts():
     assert host.train() == pytest.approx(1017, abs=0.1)
 
 
-def test_question_names_the_round_to_which_the_network_process_has_skipped():
-    host = waiting_host(lambda now: setattr(host, "forming_round", 3))
-    host.train()
-    assert from_wire(Question, host.notes[1].removeprefix(NOTE_PREFIX + b"?")).round == 3
-
-
 def test_pause_counts_from_the_latest_step_or_wait():
     host = waiting_host()
     host.now += 3

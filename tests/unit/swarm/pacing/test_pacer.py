@@ -221,13 +221,20 @@ def test_peer_proposes_to_wait_for_a_short_allreduce_and_changes_that_only_for_a
 def test_single_long_allreduce_does_not_end_the_waiting():
     host = ScriptedHost(waiting_bits=4)
     assert proposed_bits(host, allreduce_steps=0.01) == 4
-    for _ in range(4):
-        assert proposed_bits(host, allreduce_steps=5, num_steps=1) == 4
+    for allreduce_steps in (5, 0.01, 5, 0.01):
+        assert proposed_bits(host, allreduce_steps=allreduce_steps, num_steps=1) == 4
 
 
-@pytest.mark.parametrize(("share", "num_axes", "bits"), [("shared", 1, 4), ("shared", 0, 0), ("fixed", 0, 4)])
-def test_slow_groupmate_ends_the_waiting_unless_it_can_listen_or_steps_are_equal(share, num_axes, bits):
+@pytest.mark.parametrize(("share", "num_axes", "bits"), [("shared", 1, 0), ("shared", 0, 0), ("fixed", 0, 4)])
+def test_slow_groupmate_ends_the_waiting_unless_steps_are_equal(share, num_axes, bits):
     host = ScriptedHost(share, waiting_bits=4, compression="4bit" if num_axes else "none")
+    host.planner.num_axes, host.late_s = num_axes, 0.3
+    assert proposed_bits(host, allreduce_steps=0.01) == bits
+
+
+@pytest.mark.parametrize(("num_axes", "bits"), [(1, 4), (0, 0)])
+def test_only_a_lasting_group_tries_to_wait_for_a_slow_groupmate_because_that_may_listen(num_axes, bits):
+    host = ScriptedHost(compression="4bit" if num_axes else "none")
     host.planner.num_axes, host.late_s = num_axes, 0.3
     assert proposed_bits(host, allreduce_steps=0.01) == bits
 

@@ -19,7 +19,7 @@ def beginnings(gossip, num_rounds):
     for _ in range(num_rounds):
         position += pace.interval_before_round(pace.next_round)
         assert pace.is_due(position)
-        pace.end_round(pace.begin_round(position, called=-1), interval_multiplier=1, position=position)
+        pace.begin_round(position, called=-1)
         found.append(position)
     return found
 
@@ -37,21 +37,11 @@ def test_rounds_are_due_at_configured_interval_with_warmup(gossip, positions):
     assert beginnings(GossipConfig(**gossip), len(positions)) == positions
 
 
-@pytest.mark.parametrize(
-    ("round", "ended", "due", "next_round"),
-    [
-        (0, {"position": 10, "interval_multiplier": 4}, 50, 1),
-        (5, {"position": 17}, 27, 6),  # it skipped ahead to round 5
-        (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
-    ],
-)
-def test_next_round_is_rescheduled_after_interval_change_or_skipped_or_early_round(round, ended, due, next_round):
+def test_next_round_is_rescheduled_after_a_change_of_the_interval():
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     assert pace.begin_round(10, called=-1) == 0
-    pace.end_round(round, **({"interval_multiplier": 1} | ended))
-    assert not pace.is_due(due - 1)
-    assert pace.is_due(due)
-    assert pace.begin_round(due, called=-1) == next_round
+    pace.end_round(interval_multiplier=4)
+    assert (pace.is_due(49), pace.is_due(50), pace.begin_round(50, called=-1)) == (False, True, 1)
 
 
 @pytest.mark.parametrize(("steps", "warmup_rounds"), [(20, 0), (20, 3), (1, 0)])
@@ -209,7 +199,7 @@ def test_trainer_is_busy_after_two_seconds_and_four_steps():
 
 def test_listener_goes_on_after_the_rounds_that_it_has_heard_and_in_their_order():
     timer = RoundTimer(GossipConfig(), position=0.0)
-    timer.end_round(0, interval_multiplier=1, position=1, causes=(Cause(Code.CAME_LATE),))
+    timer.end_round(interval_multiplier=1, causes=(Cause(Code.CAME_LATE),))
     timer.skip_past(4)
     timer.skip_past(2)
     assert timer.begin_round(2, called=7) == 5

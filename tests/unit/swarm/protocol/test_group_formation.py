@@ -118,39 +118,12 @@ def test_busy_peer_refuses_a_round_unless_it_is_awaited(fields, gossip, refuses)
     assert (rounds.calls == []) == refuses
 
 
-@pytest.mark.parametrize(("fields", "number"), [({}, 9), (PAUSED, 9), (EQUAL, 2)])
-def test_peer_skips_to_the_swarms_round_unless_it_is_awaited(fields, number):
-    peer = joined_peer(member("A", 0, **fields), member("B", 1), steps=4)
-    peer.membership.record_progress(round=9)
-    peer.rounds.begin(round := Round(number=2, wait_s=1.0, plan=WEIGHTS_PLAN))
-    assert round.number == number
-
-
-@pytest.mark.parametrize(
-    ("fields", "gossip", "number"),
-    [
-        ({}, {}, 3),
-        (EQUAL, {}, 0),
-        *(({}, each, 0) for each in ({"delay": 0}, {"delay": 2}, {"compression": "4bit"}, {"fragments": 2})),
-    ],
-)
-def test_peer_that_comes_too_late_waits_in_a_later_round_only_in_the_background(fields, gossip, number):
-    peer = joined_peer(member("A", 0, **fields), member("B", 1), steps=4, **gossip)
-    peer.rounds.begin(round := Round(number=0, wait_s=1.0, interval_s=7.0, plan=WEIGHTS_PLAN))
+def test_peer_that_comes_too_late_ends_its_round_and_names_the_swarms():
+    peer = joined_peer(member("A", 0), member("B", 1), steps=4)
+    peer.rounds.begin(round := Round(number=0, wait_s=1.0, plan=WEIGHTS_PLAN))
     peer.rounds.receive("B", Proposal(Stage(3)))
     peer.rounds.advance()
-    assert (round.number, round.aborted is None, round.calls_at == 7.0) == (number, bool(number), bool(number))
-
-
-def test_after_a_skip_a_peer_calls_after_an_interval_and_only_then_starts_its_deadline():
-    now, seen = [0.0], []
-    peer = joined_peer(member("A", 0), member("B", 1), clock=lambda: now[0], steps=4)
-    peer.rounds.begin(round := Round(number=0, wait_s=1.0, interval_s=7.0, plan=WEIGHTS_PLAN))
-    peer.rounds.receive("B", Proposal(Stage(3)))
-    for now[0] in (0.0, 6.9, 7.9, 8.1):
-        peer.rounds.advance()
-        seen.append((peer.membership.progress.latest_round, round.aborted is None))
-    assert seen == [(0, True), (0, True), (3, True), (3, False)]
+    assert (round.number, round.aborted.causes) == (0, (Cause(Code.CAME_LATE, "3"),))
 
 
 def test_finished_member_keeps_its_place_until_its_last_round():
