@@ -17,6 +17,8 @@ from ray_gossip.swarm.pacing.host import Host
 from ray_gossip.swarm.pacing.round_timing import RoundTimer
 
 _RECENT_ROUNDS = 16
+_MAX_COUNTED_STEPS = 2.0  # of one wait for a member, so that a single long one does not end the waiting
+_FORGET_EVERY = 8  # rounds without waiting, in which one such wait is forgotten. So the group tries again, but rarely
 _HYSTERESIS = 0.8  # discounts the waits of a peer that already waits, so that noise rarely changes the pace
 _LOW_RANK_TRIAL, _LOW_RANK_PAUSE = 16, 512  # rounds that measure its work, and until the next try if that is too much
 _TOLERATED_STEPS = 0.5  # with equal steps, peers wait this long for a mean before they lengthen the interval
@@ -58,7 +60,11 @@ class AutoPace:
         if result.plan is None or not self._timer.usual_step_s:
             return
 
-        self._waits_s.append(result.matchmaking_s if self._timer.is_waiting else 0.0)
+        if self._timer.is_waiting:
+            self._waits_s.append(min(result.matchmaking_s, _MAX_COUNTED_STEPS * self._timer.usual_step_s))
+        elif self._num_rounds % _FORGET_EVERY == 0:
+            self._waits_s.append(0.0)
+
         if result.plan.format.rank and not self._gossip.fixed_rank:
             self._check_work_of_low_rank()
         if self._gossip.may_wait_at_every_step and len(self._host.view.training) > 1:

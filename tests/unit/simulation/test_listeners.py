@@ -36,13 +36,14 @@ def listened_axes(listener, training, num_axes):
 @simulated
 def test_slow_peers_hold_up_no_group_and_the_swarm_keeps_their_steps(slowness, group_size, alpha):
     training = start(slowness, group_size=group_size, alpha=alpha)
-    training.run(80 * STEP_S)
-    trainers = training.trainers
+    trainers, spreads = training.trainers, []
+    for _ in range(80):
+        training.run(STEP_S)
+        weights = [float(each.weights.mean()) for each in trainers]
+        spreads.append(max(weights) - min(weights))
     assert len(trainers[0].reports) > 0.7 * len(trainers[0].steps) > 0.7 * 65
     assert {(each.outcome, len(each.group)) for peer in trainers for each in peer.reports} == {("averaged", group_size)}
-
-    weights = [float(each.weights.mean()) for each in trainers]
-    assert max(weights) - min(weights) < 20 / alpha
+    assert fmean(spreads[40:]) < 20 / alpha  # it rises and falls between the rounds of a slow peer
 
     # The swarm's mean is off while only some members have applied a round, so the models first come together.
     training.is_learning, num_steps = False, fmean(len(each.steps) for each in trainers)
@@ -120,7 +121,7 @@ def test_references_never_split_while_listeners_die_hang_and_return(seed, num_pe
     training.run(20)
 
     training.is_learning = False
-    training.run(40)
+    training.run(80)
     assert training.outcomes_since(training.now_s - 10) == {("averaged", ())}
     first, *others = training.living
-    assert max(float((each.weights - first.weights).abs().mean()) for each in others) < NOISE / 10
+    assert max(float((each.weights - first.weights).abs().mean()) for each in others) < NOISE / 100
