@@ -1,6 +1,6 @@
 # ray-gossip tune configs/tune_methods_gpt.yaml
 #
-# The sweep in the README's picture. Four peers train a GPT of 470,000 parameters on Python's manual, over three emulated
+# Compares methods on slow links. Four peers train a GPT of 470,000 parameters on Python's manual, over three emulated
 # links. Local SGD and DiLoCo have the values that have won a search for each link; see docs/benchmarks/README.md.
 # It needs no GPU, no download and no root, and takes about an hour on two cores.
 # Keep the machine idle, because the result is a time.

@@ -2,12 +2,14 @@
 
 `install` replaces what the standard library offers for waiting: the clocks, `sleep`, locks, threads, `poll` and
 `epoll`. Conditions, queues, futures and asyncio are built on these. A thread runs until it waits, and a seeded choice
-picks the next one. Computing takes no time.
+picks the next one. Computing takes no time, unless a benchmark calls `charge_processor_time`.
 """
 
 from __future__ import annotations
 
 import _thread
+import concurrent.futures.thread
+import functools
 import heapq
 import itertools
 import math
@@ -26,9 +28,10 @@ from typing import Any
 
 _START_S, _EPOCH_S = 1000.0, 1.8e9  # of the monotonic clock, and what the wall clock adds to it
 _TICK_S = 1e-6  # passes whenever code reads the clock, so that no duration is zero
+_MIN_CHARGE_S = 2e-4  # of processor time, for which a thread that reads the clock lets others run
 _STUCK_CHECKS = 5  # one each second, in which the running thread has used no processor time
 
-_real_epoll, _real_poll, _real_sleep = select.epoll, select.poll, time.sleep
+_real_epoll, _real_poll, _real_sleep, _thread_cpu_s = select.epoll, select.poll, time.sleep, time.thread_time
 
 
 @dataclass(eq=False)
@@ -69,6 +72,8 @@ class Task:
         self.thread_id = 0
         self.is_waiting = False
         self.num_waits = 0  # tells the timeout of this wait from those of earlier ones
+        self.charged_cpu_s: float | None = None  # its processor time that the clock has counted
+        self.busy_until = 0.0
         self.turn = _thread.allocate_lock()
         self.turn.acquire()
 
@@ -91,9 +96,16 @@ class Scheduler:
         self._order = itertools.count()
         self._files = _real_epoll()
         self._tasks_by_file: dict[int, Task] = {}
+        self._charges_cpu = False
+
+    def charge_processor_time(self) -> None:
+        """From now on, computing takes as long as if each thread had a core of its own. The run no longer repeats."""
+        self._charges_cpu = True
 
     def read_clock(self) -> float:
         self.now += _TICK_S
+        if self._charges_cpu and self._uncharged_s() > _MIN_CHARGE_S:
+            self.wait(0.0)
         return self.now
 
     def call_at(self, when: float, event: Callable[[], None]) -> None:
@@ -107,6 +119,7 @@ class Scheduler:
                 function()
             except BaseException:
                 traceback.print_exc()
+            task.charged_cpu_s = None
             self._choose_next().turn.release()
 
         task = Task(process)
@@ -123,13 +136,21 @@ class Scheduler:
         task = self.running
         task.is_waiting = True
         task.num_waits += 1
+        task.busy_until = self.now + self._uncharged_s()
+        task.charged_cpu_s = None
         if timeout_s < math.inf:
-            heapq.heappush(self._timers, (self.now + timeout_s, next(self._order), task, task.num_waits))
+            heapq.heappush(self._timers, (task.busy_until + timeout_s, next(self._order), task, task.num_waits))
 
         following = self._choose_next()
         if following is not task:
             following.turn.release()
             task.turn.acquire()
+        if self._charges_cpu:  # the scheduler's own work is free
+            task.charged_cpu_s = _thread_cpu_s()
+
+    def _uncharged_s(self) -> float:
+        since_s = self.running.charged_cpu_s
+        return 0.0 if since_s is None else _thread_cpu_s() - since_s
 
     def wait_for_files(self, masks: Mapping[int, int], timeout_s: float = math.inf) -> None:
         """Waits until a real file is ready. It watches copies, because another thread may close the originals."""
@@ -153,10 +174,13 @@ class Scheduler:
                 continue
 
             task = ready.pop(self.rng.randrange(len(ready)) if len(ready) > 1 else 0)
-            if not (task.process.is_frozen or task.process.is_dead):
+            if task.busy_until > self.now:
+                self.call_at(task.busy_until, functools.partial(ready.append, task))
+            elif task.process.is_frozen or task.process.is_dead:
+                self._park(task)
+            else:
                 self.running = task
                 return task
-            self._park(task)
 
     def _park(self, task: Task) -> None:
         task.process.call_when_awake(lambda: self._ready.append(task))
@@ -311,6 +335,7 @@ def install() -> None:
             "join": lambda thread, timeout=None: thread.has_ended.wait(timeout),
             "is_alive": lambda thread: hasattr(thread, "has_ended") and not thread.has_ended.is_set(),
         },
+        concurrent.futures.thread: {"_global_shutdown_lock": Lock()},
         queue: {"SimpleQueue": vars(queue)["_PySimpleQueue"], "time": clock},
         select: {"epoll": _Epoll, "poll": _Poll},
         selectors.EpollSelector: {"_selector_cls": _Epoll},

@@ -14,6 +14,7 @@ import pytest
 from benchmarks.support.search.invariants import digest_run, find_violations
 from benchmarks.support.search.run import Run
 from benchmarks.support.search.scenarios import EVENTS, SETTINGS, draw_scenario, possible_pairs
+from benchmarks.support.simulation import scheduler
 from benchmarks.support.simulation.runner import SimulationError, simulate, simulated
 from ray_gossip.config import parse
 
@@ -87,3 +88,22 @@ def test_failed_assertion_reaches_the_test_with_the_output():
 
     with pytest.raises(SimulationError, match=r"a clue(?s:.*)AssertionError"):
         simulate(fail)
+
+
+@pytest.mark.parametrize("is_charged", [False, True])
+@simulated
+def test_threads_compute_at_once_and_take_time_only_if_a_benchmark_asks_for_that(is_charged):
+    def compute():
+        time.sleep(1.0)
+        until_s = time.clock_gettime(time.CLOCK_THREAD_CPUTIME_ID) + 0.2
+        while time.clock_gettime(time.CLOCK_THREAD_CPUTIME_ID) < until_s:
+            pass
+        return time.monotonic()
+
+    if is_charged:
+        scheduler.SCHEDULER.charge_processor_time()  # a test would take a copy of a global object with it
+    with ThreadPoolExecutor(3) as threads:
+        began_at = time.monotonic()
+        ends = [threads.submit(compute) for _ in range(3)]
+        seconds = [each.result() - began_at for each in ends]
+    assert seconds == pytest.approx([1.2 if is_charged else 1.0] * 3, abs=0.1)
