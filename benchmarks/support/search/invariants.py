@@ -319,8 +319,9 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
         # The other model may have been trained earlier, while these peers slept.
         was_kept = ((trained_s > 0) & ~is_dropped)[is_dropped[:, slots].any(1), : slots[0]]
         parted_in = min((max(each.nonzero().flatten().tolist(), default=0) for each in was_kept), default=0)
-        has_gone_on = trained_s[is_dropped[:, slots].any(1), slots[-1] + 1 :].any()  # or later, while they waited
-        around = slice(parted_in, slots[-1] + 2 if has_gone_on else NUM_SLOTS)
+        has_trained = trained_s[is_dropped[:, slots].any(1)].any(0)  # or later, while they waited or slept
+        went_on_in = next((slot for slot in range(slots[-1] + 1, NUM_SLOTS) if has_trained[slot]), NUM_SLOTS)
+        around = slice(parted_in, went_on_in + 1)
         dropped_s = float((trained_s * is_dropped)[:, slots].sum())
         kept_s = float((seconds * ~is_dropped)[:, around].sum())
         one_step_s = sum(each.step_s for each in run.peers if is_dropped[each.row, slots].any())  # of a missed round
