@@ -95,6 +95,7 @@ class SwarmClient:
         self._slow_link_notice = None if config.gossip.has_fixed_bits else SlowLinkNotice(self.output.notifier)
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
+        self._missed_final = set[int | None]()  # the indices of peers without which the final average has ended
         self.saving_notices: SavingNotices | None = None  # for the peers of one torch job
         self._emulate = config.emulate
         self.compute_timer = ComputeTimer(
@@ -132,8 +133,10 @@ class SwarmClient:
     def is_leader(self) -> bool:
         """Whether this is the first peer that is alive or has finished. After a final average, it must hold that."""
         own, view = self.engine.peer_index, self.network.view
-        if (result := view.final_mean) is not None:  # the records of some holders may not have arrived yet
-            holders = (each for each in view.members if each.mean == result or (each.mean and not each.left))
+        if (result := view.final_mean) is not None:
+            # The records of some holders may not have arrived yet.
+            pending = {each.peer_index for each in view.members if each.mean and not each.left} - self._missed_final
+            holders = (each for each in view.members if each.mean == result or each.peer_index in pending)
             return next(holders).peer_index == own
         candidates = (each.peer_index for each in view.members if not each.left or each.mean)
         return next(candidates, own) >= own
@@ -304,6 +307,7 @@ class SwarmClient:
         with self.training_clock.count_after_last_step():
             final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent
+        self._missed_final = {cause.peer_index for cause in final.causes if cause.code != Code.FAR_OUT}
         self.forward_reports(final.reports)
         self._explain_final_average(final)
         if self.saving_notices is not None and self.is_leader:

@@ -304,3 +304,23 @@ def test_peer_reports_dropped_training_if_the_final_average_leaves_out_all_its_g
     settings |= {"speeds": 10, "links": "slow", "latency": "far", "slow_mbit_per_s": 4.0}
     steps_s = (0.78, 0.496, 0.141, 0.483, 0.218, 0.078)
     assert violations(Scenario(peers=6, events=events, steps_s=steps_s, **settings), seed=6810) == []
+
+
+@pytest.mark.slow
+def test_holder_of_the_final_average_leads_although_the_first_peer_wakes_just_after_it():
+    events = (
+        Event("load", "majority", "any", 7.55, 15.0, victims=(5, 2, 3, 6, 4, 1, 0), with_machine=True),
+        Event("rewind", "one", "any", 17.41, 8.0, victims=(2,), with_machine=True),
+        Event("freeze", "one", "end", 18.84, 15.0, victims=(0,), with_machine=True),
+    )
+    settings = {
+        "message": "low rank",
+        "pace": "interval",
+        "optimizer": "Adam",
+        "speeds": 3,
+        "links": "changing",
+        "slow_mbit_per_s": 0.25,
+    }
+    steps_s = (0.6, 0.874, 0.603, 0.825, 1.454, 1.801, 1.124, 1.153)
+    scenario = Scenario(peers=8, events=events, steps_s=steps_s, **settings)
+    assert violations(scenario, seed=7629) == []
