@@ -283,12 +283,13 @@ def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]
     is_awaited = scenario.work == "equal steps" and scenario.mode == "weights"  # also during an evaluation
     absences = _SEPARATING if is_awaited else (*_SEPARATING, "evaluation")
     has_waits = is_awaited or scenario.mode == "gradients" or scenario.pace in ("exact rounds", "delay")
-    for peer in _survivors(run):  # a peer keeps its share while it waits for a round, or takes a long step
-        if has_waits and peer.steps:
-            totals[peer.steps[-1].slot + 1 :] += 1 / len(_survivors(run))
+    trainers = [each for each in _survivors(run) if each.steps]  # the final average leaves out the others
+    for peer in trainers:  # a peer keeps its share while it waits for a round, or takes a long step
+        if has_waits:
+            totals[peer.steps[-1].slot + 1 :] += 1 / len(trainers)
         for earlier, later in itertools.pairwise(peer.steps):
             if not any(peer in each.peers for each in _disturbances(run, absences, earlier.at_s, later.at_s)):
-                totals[earlier.slot + 1 : later.slot] += 1 / len(_survivors(run))
+                totals[earlier.slot + 1 : later.slot] += 1 / len(trainers)
     lost_s = SLOT_S * float((1 - totals)[is_kept].clamp(min=0).sum())
 
     # A model that lags by a few steps still counts, and so does one of a peer that was there all along.
