@@ -38,23 +38,24 @@ class RankDecisions:
         """Peer 1 speaks, because a rank 0 that validates alone also decides alone."""
         runtime = self._runtime
         if runtime.peer_index == 1 and runtime.local_step and self._collectives_at_eval is None:
-            self._collectives_at_eval = self._engine.host.count_collectives()
+            self._collectives_at_eval = self._engine.count_collectives()
 
     def begin_step(self) -> None:
         before, self._collectives_at_eval = self._collectives_at_eval, None
         if before is None or not self._engine.equal_steps.is_enabled:
             return
-        if before == self._engine.host.count_collectives():
+        if before == self._engine.count_collectives():
             self._runtime.notifier.say_once("own_validation", _OWN_VALIDATION)
 
     def _watch_collectives(self) -> None:
         """Needs its own thread, because the training thread is the one that hangs."""
-        runtime, host = self._runtime, self._engine.host
+        runtime, engine = self._runtime, self._engine
         place, since_s = None, time.monotonic()
         while not runtime.has_left:
-            lacks_steps = self._engine.equal_steps.step_at(runtime.local_step) > runtime.local_step
-            is_suspect = lacks_steps and host.own.is_paused and runtime.local_step != self._expected_wait_step
-            previous, place = place, (runtime.local_step, host.count_collectives()) if is_suspect else None
+            lacks_steps = engine.equal_steps.step_at(runtime.local_step) > runtime.local_step
+            is_paused = engine.network.own_member.is_paused
+            is_suspect = lacks_steps and is_paused and runtime.local_step != self._expected_wait_step
+            previous, place = place, (runtime.local_step, engine.count_collectives()) if is_suspect else None
             if place is None or place != previous:
                 since_s = time.monotonic()
             elif time.monotonic() >= since_s + _STUCK_S:

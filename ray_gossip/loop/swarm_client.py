@@ -113,7 +113,7 @@ class SwarmClient:
             return HivemindEngine(config, self.network)
 
         engine = GossipEngine(config, self.network)
-        engine.host.while_waiting = self._serve_while_waiting_for_step
+        engine.pacer.while_waiting = self._serve_while_waiting_for_step
         self.pacer = engine.pacer
         return engine
 
@@ -251,7 +251,7 @@ class SwarmClient:
             self.saving_notices.record_step(reports, is_leader=self.is_leader)
         self.warn_of_drift(only_if_due=True)
         self._compare_stream_orders()
-        pending = self.engine.pending_round
+        pending = self.network.pending_round
         self.training_clock.end_step(device, round_sent_at_s=None if pending is None else pending.sent_at_s)
         self.compute_timer.begin_step(device)
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from dataclasses import replace
 
 import torch
@@ -25,7 +24,6 @@ from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.gossip.exchange import StateExchange
 from ray_gossip.swarm.gossip.gain_control import GainControl
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices
-from ray_gossip.swarm.gossip.pacer_host import PacerHost
 from ray_gossip.swarm.gossip.reference_sharing import ReferenceSharing
 from ray_gossip.swarm.gossip.round_log import DecisionLog, RoundLog
 from ray_gossip.swarm.joining.averaging_state import AveragingState
@@ -33,8 +31,7 @@ from ray_gossip.swarm.joining.peer_engine import LEAVE_S, PeerEngine
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import NetworkClient
-from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
-from ray_gossip.swarm.pacing.host import Wait, Work
+from ray_gossip.swarm.link.round_link import RoundRequest
 from ray_gossip.swarm.pacing.pacer import Deadline, Pacer
 from ray_gossip.swarm.protocol.members import NO_VERSION, FinalWorth, MembershipView, ReferenceVersion
 
@@ -73,11 +70,13 @@ class GossipEngine(PeerEngine):
         self.codec = FusedCodec(config.gossip, layout)
         self.exchange = StateExchange(config, network, self.codec)
         self.gain_control = GainControl(config.gossip, layout)
-        self.host = PacerHost(network)
-        self.host.serve_model_requests = snapshot.serve_model_requests
-        self.host.count_collectives = lambda: self.count_collectives()
         self.pacer: Pacer = Pacer(
-            config.gossip, self.host, self.codec.planner, has_skewed_shards=config.has_skewed_shards
+            config,
+            network,
+            self.codec.planner,
+            serve_model_requests=snapshot.serve_model_requests,
+            count_collectives=lambda: self.count_collectives(),
+            needs_gain=lambda: snapshot.live_state.optimizer_steps.normalizes(snapshot.live_state.parameters),
         )
         self.equal_steps = self.pacer.equal_steps
         self._references: ReferenceSharing = ReferenceSharing(
@@ -93,51 +92,34 @@ class GossipEngine(PeerEngine):
         self._num_missed_steps = 0  # by which a round has just found this peer's model outdated
         self._has_stepped = self._was_loaded_for_last_step = False
 
-    @property
-    def pending_round(self) -> PendingRound | None:
-        return self.host.pending_round
-
     # ---- a round --------------------------------------------------------------------------------------------------
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         pacer, state = self.pacer, self.snapshot.live_state
         self._latest_step = local_step
-        self.host.end_step(pacer.timer)
+        pacer.stopwatch.end_step(state.device)
         self.network.restart_if_dead_or_hung()
         reports = self._handle_load_before_step(local_step)
         self.snapshot.serve_model_requests(local_step)
         if pacer.is_repeatable and self.gain_control.gains:  # or the gains would depend on how far the device is
             deadline = Deadline("device", self.gossip.max_pause_s)
-            self._wait(pacer.wait_until(state.step_gain.sampler.have_samples_arrived, deadline), local_step)
+            pacer.wait_until(state.step_gain.sampler.have_samples_arrived, deadline, local_step)
 
-        for action in pacer.after_step(local_step):
-            match action:
-                case Wait():
-                    self.host.wait(action, local_step)
-                case Work.BEGIN_ROUND:
-                    self.host.pending_round = self._begin_round(local_step)
-                case Work.APPLY_ROUND:
-                    reports += self._apply_round(local_step)
-                case Work.APPLY_MISSED_ROUNDS:
-                    self._apply_missed_rounds(local_step)
+        reports += pacer.after_step(local_step, self._begin_round, self._apply_round, self._apply_missed_rounds)
 
         next_round = pacer.timer.next_round
         view = self.network.view
         num_peers = len(view.training_in_round(next_round - 1)) - view.num_sitting_out
         state.optimizer_steps.end_local_step()
         self.gain_control.begin_local_step(state, num_peers=num_peers, next_round=next_round)
-        self.host.begin_step()
+        pacer.stopwatch.begin_step()
         return reports
 
-    def _wait(self, waits: Iterable[Wait], local_step: int) -> None:
-        for wait in waits:
-            self.host.wait(wait, local_step)
-
     def _apply_missed_rounds(self, local_step: int, *, is_last: bool = False) -> None:
-        missed = self.host.take_missed_rounds()
+        missed = self.network.take_missed_rounds()
         self._references.apply_missed(missed)
         self._decision_log.record_missed_rounds(missed)
-        if is_last or not self.host.has_listened:
+        if is_last or not self.network.has_listened:
             lag, num_missed = self.pacer.lag, self.pacer.lag.num_missed_steps(local_step)
             if self._references.take_missed_mean(local_step, is_outdated=lag.is_far_behind(local_step)):
                 self._num_missed_steps = num_missed
@@ -162,11 +144,11 @@ class GossipEngine(PeerEngine):
         )
         return reached
 
-    def _begin_round(self, local_step: int) -> PendingRound:
+    def _begin_round(self, local_step: int) -> None:
         """Plans a round, encodes its message, and hands it to `RoundRunner.run_round` in the network process."""
         pacer, state = self.pacer, self.snapshot.live_state
         round = pacer.begin_round(local_step).number
-        self.host.begin_round(round, pacer.timer)
+        pacer.stopwatch.begin_round(round)
         conditions = pacer.describe_round(
             is_sampled=self.gossip.consensus_target is not None or self.is_round_sampled(round),
             has_second_moments=state.optimizer_steps.has_second_moments(state.parameters),
@@ -177,10 +159,10 @@ class GossipEngine(PeerEngine):
             why = why or "the model has no weight matrix of at least 16 rows and columns"
             self._notifier.say_once("unused_setting", f"gossip.low_rank={rank} is skipped: {why}")
 
-        self.host.begin_work(pacer.timer)
+        pacer.stopwatch.begin_work()
         self.snapshot.invalidate()
         wait_for_message = self.exchange.encode(round, conditions)
-        pacer.round.blocked_s += self.host.end_work()
+        pacer.round.blocked_s += pacer.stopwatch.end_work()
 
         samples = state.samples
         request = RoundRequest(
@@ -193,7 +175,7 @@ class GossipEngine(PeerEngine):
             update_sample=self.gain_control.take_sample(state, round),
         )
         self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
-        return self.network.start_round(request, wait_for_message)
+        self.network.start_round(request, wait_for_message)
 
     def _find_reason_for_stripes(self, state: TrainingState) -> str:
         """Returns why this peer can use no other layout, if it cannot."""
@@ -213,18 +195,17 @@ class GossipEngine(PeerEngine):
         Args:
             discards: the round counts as failed instead.
         """
-        pacer, host, began_at = self.pacer, self.host, self.pacer.round.local_step
-        assert host.pending_round is not None
-        sent, result = host.pending_round.request.plan, self.network.result_of(host.pending_round)
-        host.pending_round = None
+        pacer, began_at = self.pacer, self.pacer.round.local_step
+        assert self.network.pending_round is not None
+        sent, result = self.network.pending_round.request.plan, self.network.take_result()
         if discards:
             causes = (Cause(Code.WEIGHTS_REPLACED),)
             result = replace(result, outcome="failed", causes=causes, is_diverged=False)
 
-        host.begin_work(pacer.timer)
+        pacer.stopwatch.begin_work()
         self.exchange.apply(result)
-        pacer.round.blocked_s += host.end_work()
-        host.end_round(pacer.timer)
+        pacer.round.blocked_s += pacer.stopwatch.end_work()
+        pacer.stopwatch.end_round()
         if result.is_behind and result.plan is not None and not pacer.lag.is_taking_mean:
             self._num_missed_steps = result.plan.worth.age - pacer.lag.age(began_at)
         pacer.end_round(result, local_step)
@@ -257,9 +238,9 @@ class GossipEngine(PeerEngine):
 
     def _complete_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
         """Waits for the round in flight, if there is one, and applies it."""
-        if self.host.pending_round is None:
+        if self.network.pending_round is None:
             return []
-        self._wait(self.pacer.finish_round(local_step), local_step)
+        self.pacer.finish_round(local_step)
         return self._apply_round(local_step, discards=discards)
 
     # ---- from joining to leaving ------------------------------------------------------------------------------------
@@ -297,7 +278,6 @@ class GossipEngine(PeerEngine):
     def attach(self, state: TrainingState) -> None:
         self.exchange.attach(state)
         self.snapshot.attach(state)
-        self.host.state = state
         state.optimizer_steps.declare(self.gossip.normalized_optimizers)
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
@@ -372,16 +352,16 @@ class GossipEngine(PeerEngine):
         if self._take_load():  # the loop has loaded weights after its last step, such as its best ones
             self._loaded_after_step = local_step
             return self._restart_averaging(local_step)
-        pacer, host = self.pacer, self.host
-        if host.pending_round is not None and within_s < math.inf:
-            self._wait(pacer.wait_until(host.has_round_ended, Deadline("mean", within_s)), local_step)
-            if not host.has_round_ended():
+        pacer, network = self.pacer, self.network
+        if network.pending_round is not None and within_s < math.inf:
+            pacer.wait_until(network.has_round_ended, Deadline("mean", within_s), local_step)
+            if not network.has_round_ended():
                 return []
         reports = self._complete_round(local_step)
 
-        if host.has_listened:
-            self._wait(pacer.wait_until(host.stop_listening, Deadline("listener", min(within_s, LEAVE_S))), local_step)
-            if host.stop_listening():  # no further round may come, in which a peer that is far behind could catch up
+        if network.has_listened:
+            pacer.wait_until(network.stop_listening, Deadline("listener", min(within_s, LEAVE_S)), local_step)
+            if network.stop_listening():  # no further round may come, in which a peer that is far behind could catch up
                 self._apply_missed_rounds(local_step, is_last=True)
         return reports
 
@@ -419,7 +399,7 @@ class GossipEngine(PeerEngine):
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
         """Discards the round in flight and all that earlier rounds have left, after the loop has replaced weights."""
         reports = self._complete_round(local_step, discards=True)
-        self.pacer.record_missed_rounds(self.host.restart_averaging())
+        self.pacer.record_missed_rounds(self.network.restart_averaging())
         self.pacer.lag.record_replaced_weights(local_step)
         self.exchange.reset()
         self.snapshot.capture(local_step)
@@ -432,7 +412,7 @@ class GossipEngine(PeerEngine):
         self.joiner.restore_from_peer(why)
         self.snapshot.capture(self._latest_step)  # at the donor's step, a copy for another peer would get a wrong age
         # The residuals are rounding errors of the diverged model, so they would spoil the next mean.
-        self.pacer.record_missed_rounds(self.host.restart_averaging())
+        self.pacer.record_missed_rounds(self.network.restart_averaging())
         self.pacer.lag.set_worth(self._downloaded_worth, self._latest_step)
         self.pacer.lag.is_downloaded = True
         self.exchange.start()
@@ -442,4 +422,4 @@ class GossipEngine(PeerEngine):
         self._latest_step = local_step
         self._start_roster()
         self.pacer.start(local_step, first_round=max(from_round, self.network.first_round), is_late=is_late)
-        self.host.begin_first_step()
+        self.pacer.stopwatch.begin_first_step(self.snapshot.live_state.device)

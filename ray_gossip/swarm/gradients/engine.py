@@ -39,11 +39,10 @@ from ray_gossip.swarm.gradients.step_state import (
 from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.peer_engine import PeerEngine
 from ray_gossip.swarm.joining.snapshot import MemoryBudget, Snapshot
-from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
+from ray_gossip.swarm.link.ipc import FailedDownload, ModelRequest, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
-from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
+from ray_gossip.swarm.link.round_link import RoundRequest
 from ray_gossip.swarm.pacing.training_time import TrainingTime
-from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
 from ray_gossip.swarm.protocol.messages import ModelOrigin, to_wire
@@ -94,7 +93,6 @@ class GradientEngine(PeerEngine):
     """
 
     snapshot: _ScriptSnapshot
-    pending_round: PendingRound | None = None
 
     def __init__(self, config: Config, network: NetworkClient, while_waiting: Callable[[int], None]) -> None:
         snapshot = _ScriptSnapshot(
@@ -141,7 +139,7 @@ class GradientEngine(PeerEngine):
             SwarmError: this peer gets no mean, or cannot take the same steps as the others.
             DivergedError: the parameters are not finite.
         """
-        if self.pending_round is not None:  # Ctrl-C has ended the previous wait
+        if self.network.pending_round is not None:  # Ctrl-C has ended the previous wait
             self._wait_for_result(local_step)
         began_at, taken_step = time.monotonic(), None
         self._num_passes += 1
@@ -160,7 +158,7 @@ class GradientEngine(PeerEngine):
             request = request._replace(step_state=to_wire(own))
             if len(self._script.models) > 1:  # their swarms would have to replay the same number of iterations
                 request = request._replace(invited=self._find_invited(), replays=False)
-            self.pending_round = self.network.start_round(request, None)
+            self.network.start_round(request, None)
             result = self._wait_for_result(local_step)
 
             if result.plan is not None:
@@ -209,7 +207,7 @@ class GradientEngine(PeerEngine):
 
     def _wait_for_result(self, local_step: int) -> RoundResult:
         """Gives the model to peers that are behind meanwhile. An all-reduce has its own deadline."""
-        pending, signals, waited_s = self.pending_round, self.network.signals, 0.0
+        pending, signals, waited_s = self.network.pending_round, self.network.signals, 0.0
         assert pending is not None
         timer = AwakeTimer(time.monotonic, max_lap_s=_POLL_S)
         while not pending.wait(_POLL_S):
@@ -229,8 +227,7 @@ class GradientEngine(PeerEngine):
             if waited_s >= _BRIEF_WAIT_S or signals.is_in_allreduce:
                 self._check_long_wait(waited_s)
                 self._while_waiting(local_step)
-        self.pending_round = None
-        return self.network.result_of(pending)
+        return self.network.take_result()
 
     def _check_long_wait(self, waited_s: float) -> None:
         index, max_pause_s = self.network.signals.missing.peer_index, self.gossip.max_pause_s
@@ -406,7 +403,7 @@ class GradientEngine(PeerEngine):
 
     def _describe_model(self, request: ModelRequest, local_step: int, state: Tensor) -> ModelOrigin | None:
         """Returns None outside of a round, when the script may have applied only a part of the latest mean."""
-        if self.pending_round is None:
+        if self.network.pending_round is None:
             return None
         return ModelOrigin(self.history.worth, self.history.digest, history=self.history)
 
@@ -493,7 +490,7 @@ class GradientEngine(PeerEngine):
         self.buffers.skip_to(self.history.round + 1)
         with contextlib.suppress(CallInterruptedError):  # the next process gets the same record
             self.network.wait(self.network.record_progress(local_step, is_done=True), within_s=self.swarm.start_s)
-        if self.pending_round is not None and within_s == math.inf:  # it still reads the shared memory
+        if self.network.pending_round is not None and within_s == math.inf:  # it still reads the shared memory
             self._wait_for_result(local_step)
         return []
 

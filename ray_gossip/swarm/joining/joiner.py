@@ -15,9 +15,8 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import TOO_LATE, Commands
-from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.link.ipc import FailedDownload, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
-from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S, MAX_NEWS_DELAY_S
 

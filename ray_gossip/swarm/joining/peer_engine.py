@@ -27,7 +27,6 @@ from ray_gossip.swarm.link.commands import Commands
 from ray_gossip.swarm.link.external_records import pack_record
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
-from ray_gossip.swarm.link.round_link import PendingRound
 from ray_gossip.swarm.pacing.training_time import TrainingTime
 from ray_gossip.swarm.protocol.members import (
     LOADED_GENERATION,
@@ -52,6 +51,8 @@ class PeerEngine(ABC):
         is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
         weight_loads: set for a user's loop, which may load weights at any time.
         first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
+        count_collectives: returns how many collectives with other peers the script has begun, or None if it can run
+            none. It must be safe in any thread.
     """
 
     def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot) -> None:
@@ -77,7 +78,7 @@ class PeerEngine(ABC):
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
-        self.count_collectives: Callable[[], int | None] = lambda: None  # see `Host`
+        self.count_collectives: Callable[[], int | None] = lambda: None
 
     @property
     def peers_with_data_shard(self) -> tuple[int, ...] | None:
@@ -125,7 +126,7 @@ class PeerEngine(ABC):
         """
         if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
             return
-        if self.pending_round is None:  # a round in flight keeps its message in the snapshot's memory
+        if self.network.pending_round is None:  # a round in flight keeps its message in the snapshot's memory
             self.snapshot.capture(local_step)
         has_told = False
         while not over.is_set():
@@ -187,8 +188,8 @@ class PeerEngine(ABC):
 
     def wait_for_round(self) -> None:
         """Gives groupmates a moment to get this peer's last message, before it leaves without the final average."""
-        if self.pending_round is not None:
-            self.pending_round.wait(LEAVE_S)
+        if self.network.pending_round is not None:
+            self.network.pending_round.wait(LEAVE_S)
 
     def _start_roster(self) -> None:
         self.roster = self._last_roster = Roster.from_members(self.network.view.present)
@@ -210,11 +211,6 @@ class PeerEngine(ABC):
         self._confirmed_view = view if self.roster == roster == Roster.from_members(present) else None
 
     # ---- what depends on the kind of rounds -------------------------------------------------------------------------
-
-    @property
-    @abstractmethod
-    def pending_round(self) -> PendingRound | None:
-        """The round in flight."""
 
     @abstractmethod
     def attach(self, state: TrainingState) -> None:

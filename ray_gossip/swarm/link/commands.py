@@ -11,8 +11,7 @@ from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
-from ray_gossip.swarm.link.ipc import StateTransfer
-from ray_gossip.swarm.protocol.catching_up import FailedDownload
+from ray_gossip.swarm.link.ipc import FailedDownload, StateTransfer
 from ray_gossip.swarm.protocol.members import FinalWorth, Member, ReferenceVersion, SwarmProgress
 
 TOO_LATE = (

@@ -56,6 +56,12 @@ class StateTransfer:
         return sum(tensor.untyped_storage().nbytes() for tensor in tensors)
 
 
+class FailedDownload(NamedTuple):
+    """The result of a download for which no donor has sent a model. A later one may succeed."""
+
+    reason: str
+
+
 class Request(NamedTuple):
     """The client calls a command."""
 

@@ -6,6 +6,7 @@ and with every start method.
 
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
 import itertools
 import logging
@@ -34,7 +35,7 @@ from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import cache_environment
-from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
+from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
 from ray_gossip.swarm.link import ipc
 from ray_gossip.swarm.link.commands import Commands, SwarmEntry
 from ray_gossip.swarm.link.fork_server import fork_server_address, remove_peer_folder
@@ -98,6 +99,9 @@ class NetworkClient:
         ConfigError: the config does not fit the swarm.
         SwarmError: the peer cannot listen, or finds no swarm.
     """
+
+    pending_round: PendingRound | None = None  # the round in flight
+    _missed_rounds: Future[list[MissedRound]] | None = None  # since `stop_listening` has asked for them
 
     def __init__(
         self,
@@ -187,9 +191,9 @@ class NetworkClient:
         if not self._is_restarting.is_set():  # otherwise the restart thread may still need the file
             self._close_key_file()
 
-    # ---- calls ----------------------------------------------------------------------------------------------------
+    # ---- rounds ---------------------------------------------------------------------------------------------------
 
-    def start_round(self, request: RoundRequest, wait_for_message: Callable[[], None] | None) -> PendingRound:
+    def start_round(self, request: RoundRequest, wait_for_message: Callable[[], None] | None) -> None:
         """Starts a round. If a device is still writing its message, another thread waits for that."""
         assert self._process.link is not None
         pending = PendingRound(self._process.link, request, self._on_event)
@@ -201,15 +205,51 @@ class NetworkClient:
         else:
             self._sender = threading.Thread(target=pending.send, args=[wait_for_message], name="round", daemon=True)
             self._sender.start()
-        return pending
+        self.pending_round = pending
 
-    def result_of(self, pending: PendingRound) -> RoundResult:
-        """Returns the result of a round that has ended, or raises its error."""
-        if isinstance(pending.outcome, Exception):
-            raise pending.outcome
-        assert pending.outcome is not None
+    def has_round_ended(self) -> bool:
+        return self.pending_round is not None and self.pending_round.wait()
+
+    def take_result(self) -> RoundResult:
+        """Returns the result of the round in flight, which has ended, or raises its error."""
+        assert self.pending_round is not None
+        outcome = self.pending_round.outcome
+        assert outcome is not None
+        if isinstance(outcome, Exception):
+            raise outcome
+        self.pending_round = None
         self.signals.is_in_allreduce = False  # the process may have died in one
-        return pending.outcome
+        return outcome
+
+    @property
+    def has_listened(self) -> bool:
+        """Whether the network process has missed rounds for the trainer, or is still fetching them."""
+        return bool(self.signals.has_listened) or self._missed_rounds is not None
+
+    def stop_listening(self, within_s: float = 0.0) -> bool:
+        """Asks for the missed rounds, and returns whether they have arrived."""
+        self._missed_rounds = self._missed_rounds or self.call(Commands.take_missed_rounds)
+        if within_s:
+            concurrent.futures.wait([self._missed_rounds], within_s)
+        return self._missed_rounds.done()
+
+    def take_missed_rounds(self) -> list[MissedRound]:
+        """Returns the rounds for which `stop_listening` has asked."""
+        asked, self._missed_rounds = self._missed_rounds, None
+        try:
+            return [] if asked is None else asked.result()
+        except CallInterruptedError:  # the means are lost, so the peer fetches them again
+            return []
+
+    def restart_averaging(self) -> list[MissedRound]:
+        """See `Commands.restart_averaging`. The result includes the rounds for which `stop_listening` has asked."""
+        try:
+            latest = self.wait(self.call(Commands.restart_averaging))
+        except CallInterruptedError:  # a new process has nothing to drop
+            latest = []
+        return [*self.take_missed_rounds(), *latest]
+
+    # ---- calls ----------------------------------------------------------------------------------------------------
 
     def call(
         self, command: Callable[Concatenate[Commands, _P], Awaitable[Result]], *files: _P.args, **arguments: _P.kwargs

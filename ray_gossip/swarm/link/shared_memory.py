@@ -15,12 +15,17 @@ from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.state.tensors.tensor_memory import map_file
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.quantization import max_message_bytes
-from ray_gossip.swarm.pacing.round_timing import busy_after_s
 from ray_gossip.swarm.protocol.group_formation import Lateness, Missing
 from ray_gossip.system.linux import create_memfd
 from ray_gossip.system.usage import check_memory
 
 _LATENESSES = tuple(Lateness)  # each round needs them several times, and an enum's own lookup is slow
+_BUSY_S, _BUSY_STEPS = 2.0, 4  # a trainer is busy if it has taken no step for this long, and for so many usual steps
+
+
+def busy_after_s(usual_step_s: float) -> float:
+    """Returns the pause after which a trainer counts as busy."""
+    return max(_BUSY_S, _BUSY_STEPS * usual_step_s)
 
 
 class SilenceTimer:

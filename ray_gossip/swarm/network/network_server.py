@@ -48,6 +48,7 @@ from ray_gossip.swarm.link.commands import Commands, SwarmEntry
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer
 from ray_gossip.swarm.link.ipc import (
     ExitMessage,
+    FailedDownload,
     MessageSocket,
     ModelRequest,
     ReceivedNote,
@@ -58,7 +59,7 @@ from ray_gossip.swarm.link.ipc import (
 from ray_gossip.swarm.link.network_client import TIMEOUTS
 from ray_gossip.swarm.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.swarm.network.catching_up import CatchUpRunner
+from ray_gossip.swarm.network.catching_up import CatchUp
 from ray_gossip.swarm.network.connections import ConnectionPool
 from ray_gossip.swarm.network.dht import (
     configure_hivemind_logs,
@@ -85,7 +86,6 @@ from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.network.transport import Transport
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
-from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import (
     BUILT_GENERATION,
     MAX_ADDRESSES,
@@ -494,7 +494,7 @@ class NetworkServer(Commands):
 
         channels = DownloadChannels(self._connections.connect_for_download)
         self._downloader = Downloader(self._rpc_stub_for_peer, layout, channels)
-        self._catch_up = CatchUpRunner(
+        self._catch_up = CatchUp(
             self._membership,
             self._messenger,
             Listener(gossip, layout, max_bytes),

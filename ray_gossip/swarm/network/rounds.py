@@ -35,7 +35,7 @@ from ray_gossip.swarm.codec.slices import MessageSlicer, Slices
 from ray_gossip.swarm.link.round_link import RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
-from ray_gossip.swarm.network.catching_up import CatchUpRunner
+from ray_gossip.swarm.network.catching_up import CatchUp
 from ray_gossip.swarm.network.channel import MessageKind
 from ray_gossip.swarm.network.connections import CONNECT_S, ConnectionPool
 from ray_gossip.swarm.network.donor import Donor
@@ -76,7 +76,7 @@ class RoundRunner:
         messenger: Messenger,
         connections: ConnectionPool,
         donor: Donor,
-        catch_up: CatchUpRunner,
+        catch_up: CatchUp,
         matchmaking: Matchmaking,
     ) -> None:
         self._gossip = gossip
@@ -281,7 +281,7 @@ class RoundRunner:
 
     def _record_mean(self, round: Round, group: Group, answer: AnswerInfo) -> None:
         axis, members = axis_of_round(self._gossip, round.number, round.num_axes or 0), group.members
-        self._catch_up.rules.record_mean(axis, members)
+        self._catch_up.record_mean(axis, members)
         if round.plan.is_listening:  # its trainer may give the reference from before this round to another peer
             members = tuple(each for each in members if each != self._poller.own)
         if answer.reference_id != NO_REFERENCE:
@@ -362,7 +362,7 @@ class RoundRunner:
 
     def _begin_round(self, round: Round, answer: Tensor) -> None:
         if round.plan.is_lasting:
-            recovery = self._catch_up.rules.describe(self._answers.previous_id(round.plan.reference_id))
+            recovery = self._catch_up.describe(self._answers.previous_id(round.plan.reference_id))
             round.plan = round.plan._replace(recovery=recovery)
         self._slicer.answer = answer
         self._poller.is_expecting = True
@@ -485,7 +485,7 @@ class RoundRunner:
         """See `Commands.follow_download`."""
         await self._drop_missed_rounds()
         self._signals.has_listened = True
-        self._catch_up.start(self._catch_up.rules.after_download(0, reference_id, donors))
+        self._catch_up.start(self._catch_up.after_download(0, reference_id, donors))
 
     async def _drop_missed_rounds(self) -> list[MissedRound]:
         async with self._catch_up.storing:
@@ -503,7 +503,7 @@ class RoundRunner:
         if round.holders and len(reference_ids := self.listener.stop()) == round.num_axes and reference_ids:
             axis = axis_of_round(self._gossip, round.number, len(reference_ids))
             self._signals.has_listened = True
-            self._catch_up.start(self._catch_up.rules.after_round(round.number, axis, round.holders, reference_ids))
+            self._catch_up.start(self._catch_up.after_round(round.number, axis, round.holders, reference_ids))
 
     def _choose_round_to_listen(self) -> Round | float:
         signals, own = self._signals, self._membership.own

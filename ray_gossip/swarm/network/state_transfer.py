@@ -21,7 +21,7 @@ from torch import Tensor
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.link.ipc import FailedDownload, StateTransfer
 from ray_gossip.swarm.network.downloader import (
     MAX_DONORS,
     TRANSFER_ERRORS,
@@ -31,7 +31,6 @@ from ray_gossip.swarm.network.downloader import (
     describe_download_error,
 )
 from ray_gossip.swarm.network.sections import Section, split_into_sections
-from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, SectionName, TensorInfo, TransferHeader
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE

@@ -8,15 +8,14 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Callable
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config import Config
 from ray_gossip.mixing.pace import PaceChoices, auto_interval, does_low_rank_pay
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.pacing.host import Host
-from ray_gossip.swarm.pacing.round_timing import RoundTimer
+from ray_gossip.swarm.pacing.round_timing import RECENT_ROUNDS, RoundTimer
 
-_RECENT_ROUNDS = 16
 _MAX_COUNTED_STEPS = 2.0  # of one wait for a member, so that a single long one does not end the waiting
 _FORGET_EVERY = 8  # rounds without waiting, in which one such wait is forgotten. So the group tries again, but rarely
 _HYSTERESIS = 0.8  # discounts the waits of a peer that already waits, so that noise rarely changes the pace
@@ -27,20 +26,23 @@ _TOLERATED_STEPS = 0.5  # with equal steps, peers wait this long for a mean befo
 class AutoPace:
     """Chooses what this peer proposes to its groups.
 
+    Args:
+        needs_gain: returns whether an optimizer normalizes its steps, as Adam does.
+
     Attributes:
         waiting_bits: see `PacePlan`.
     """
 
     def __init__(
-        self, gossip: GossipConfig, host: Host, timer: RoundTimer, planner: RoundPlanner, *, has_skewed_shards: bool
+        self, config: Config, timer: RoundTimer, planner: RoundPlanner, needs_gain: Callable[[], bool]
     ) -> None:
-        self._gossip = gossip
-        self._host = host
+        self._gossip = config.gossip
+        self._has_skewed_shards = config.has_skewed_shards
         self._timer = timer
         self._planner = planner
-        self._has_skewed_shards = has_skewed_shards
+        self._needs_gain = needs_gain
         self.waiting_bits = 0
-        self._waits_s = deque([0.0] * _RECENT_ROUNDS, _RECENT_ROUNDS)  # of steps, for late members
+        self._waits_s = deque([0.0] * RECENT_ROUNDS, RECENT_ROUNDS)  # of steps, for late members
         self._num_rounds = self._num_low_rank_rounds = 0
         self._low_rank_resumes_at = 0  # in rounds
 
@@ -55,7 +57,7 @@ class AutoPace:
             return 1
         return math.ceil(statistics.median_low(timer.allreduces_s) / timer.slowest_step_s - _TOLERATED_STEPS)
 
-    def record_round(self, result: RoundResult, *, has_equal_steps: bool) -> None:
+    def record_round(self, result: RoundResult, *, num_peers: int, has_equal_steps: bool) -> None:
         self._num_rounds += 1
         if result.plan is None or not self._timer.usual_step_s:
             return
@@ -67,8 +69,8 @@ class AutoPace:
 
         if result.plan.format.rank and not self._gossip.fixed_rank:
             self._check_work_of_low_rank()
-        if self._gossip.may_wait_at_every_step and len(self._host.view.training) > 1:
-            self.waiting_bits = self._choose_waiting_bits(has_equal_steps=has_equal_steps)
+        if self._gossip.may_wait_at_every_step and num_peers > 1:
+            self.waiting_bits = self._choose_waiting_bits(num_peers, has_equal_steps=has_equal_steps)
 
     def _check_work_of_low_rank(self) -> None:
         timer = self._timer
@@ -79,12 +81,12 @@ class AutoPace:
             self._num_low_rank_rounds = 0
             self._low_rank_resumes_at = self._num_rounds + _LOW_RANK_PAUSE
 
-    def _choose_waiting_bits(self, *, has_equal_steps: bool) -> int:
+    def _choose_waiting_bits(self, num_peers: int, *, has_equal_steps: bool) -> int:
         gossip, timer, planner = self._gossip, self._timer, self._planner
         choices = PaceChoices(
-            num_peers=len(self._host.view.training),
+            num_peers=num_peers,
             group_size=gossip.resolved_group_size,
-            has_gain=gossip.has_gain and self._host.needs_gain(),
+            has_gain=gossip.has_gain and self._needs_gain(),
             has_fixed_bits=gossip.has_fixed_bits or not planner.num_axes,
             has_skewed_shards=self._has_skewed_shards,
         )

@@ -16,16 +16,21 @@ from __future__ import annotations
 
 import math
 import threading
+import time
+from collections.abc import Callable
 from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Code, describe_causes
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.swarm.link.shared_memory import busy_after_s
 from ray_gossip.swarm.pacing.collectives import NUM_COMPARED_ROUNDS, CollectiveHistory, RoundCounts
-from ray_gossip.swarm.pacing.host import Host
-from ray_gossip.swarm.pacing.round_timing import RoundTimer, busy_after_s
+from ray_gossip.swarm.pacing.round_timing import RoundTimer
+from ray_gossip.swarm.pacing.stopwatch import TrainerStopwatch
 from ray_gossip.swarm.protocol.members import Count, Member
 from ray_gossip.swarm.protocol.messages import MalformedMessageError, from_wire, to_wire
 
@@ -70,12 +75,22 @@ class EqualSteps:
         overdue: the indices of the members for which this peer has waited in vain, until they are back.
     """
 
-    def __init__(self, gossip: GossipConfig, host: Host, timer: RoundTimer) -> None:
+    def __init__(
+        self,
+        gossip: GossipConfig,
+        network: NetworkClient,
+        timer: RoundTimer,
+        stopwatch: TrainerStopwatch,
+        count_collectives: Callable[[], int | None],
+    ) -> None:
         self._gossip = gossip
-        self._host = host
+        self._network = network
+        self.notifier = Notifier(network.notices.append)
         self._timer = timer
+        self._stopwatch = stopwatch
+        self._count_all_collectives = count_collectives
         self.is_enabled = False
-        self.active_at_s = host.clock()
+        self.active_at_s = time.monotonic()
         self.is_lagging = False  # it takes two steps for each of its groupmates'
         self.answers: dict[str, Answer] = {}
         self.overdue = set[int]()
@@ -119,7 +134,7 @@ class EqualSteps:
         """
         with self._lock:
             if is_together:
-                self._count_at_start = self._host.count_collectives() or 0
+                self._count_at_start = self._count_all_collectives() or 0
             self._has_started = True
 
     def pause(self) -> None:
@@ -129,10 +144,11 @@ class EqualSteps:
 
     def wait_for_work(self) -> None:
         """Call it regularly while a loader waits for other peers, whose steps may in turn be waiting for this one."""
-        now = self._host.clock()
+        now = time.monotonic()
         self._lacks_work_since_s = min(self._lacks_work_since_s, now)
         is_awaited = self.is_enabled or self._gossip.fixed_delay is not None
-        if is_awaited and self._host.called_round > self._begun_round and now >= self._lacks_work_since_s + _LOAN_S:
+        is_called = self._network.signals.latest_round_started_by_groupmate > self._begun_round
+        if is_awaited and is_called and now >= self._lacks_work_since_s + _LOAN_S:
             self._publish(is_paused=True)
 
     def step_at(self, local_step: int) -> int:
@@ -141,27 +157,27 @@ class EqualSteps:
     def is_ahead(self, local_step: int) -> bool:
         """Estimates whether this peer has taken more steps than its latest group, which has trained on without it."""
         lead = self.step_at(local_step) - self._group_step
-        return lead * _SLOWDOWN * self._timer.slowest_step_s > self._host.clock() - self._group_step_at_s
+        return lead * _SLOWDOWN * self._timer.slowest_step_s > time.monotonic() - self._group_step_at_s
 
     # ---- steps and rounds -------------------------------------------------------------------------------------------
 
     def before_rounds(self) -> None:
         """Call it after each local step, before the work on rounds."""
-        host = self._host
-        if host.num_long_pauses > self._num_long_pauses:
-            self._num_long_pauses = host.num_long_pauses
+        network = self._network
+        if network.signals.num_long_pauses > self._num_long_pauses:
+            self._num_long_pauses = network.signals.num_long_pauses
             # The script may make the same pause in every epoch, and wait for the others in it.
             self._max_pause_s = min(self._gossip.max_pause_s, busy_after_s(self._timer.usual_step_s))
             self._publish(is_paused=True)  # as the network process has done
-            host.notifier.say_once(
+            self.notifier.say_once(
                 "catching_up", "the others have trained on during its pause, so it takes extra steps to catch up"
             )
 
         with self._lock:
             self._count_at_step = self._count_collectives() or 0
-            if self._count_at_step != self._num_passed and not host.is_device_behind(0):
+            if self._count_at_step != self._num_passed and not self._stopwatch.is_device_behind(0):
                 self._num_passed = self._count_at_step
-            if host.own.is_paused:
+            if network.own_member.is_paused:
                 self._timer.follow_calls()
                 self._publish(is_paused=False, max_pause_s=self._max_pause_s if self.is_enabled else 0.0)
 
@@ -181,12 +197,12 @@ class EqualSteps:
             if result.outcome == "averaged":
                 counts = RoundCounts(result.round, self._count_at_round, self._count_at_step)
                 self._history.record_round(counts, result.group)
-        if self.is_enabled or (self._host.awaits_groupmates and self._host.view.has_equal_steps):
+        if self.is_enabled or (self._network.signals.awaits_groupmates and self._network.view.has_equal_steps):
             self._report_absent_members(result)
         if not self.is_enabled or result.plan is None:
             return
         agreed = result.plan.pace
-        self._group_step, self._group_step_at_s = agreed.step, self._host.clock()
+        self._group_step, self._group_step_at_s = agreed.step, time.monotonic()
 
         with self._lock:
             lag = max(0, min(agreed.step, _MAX_STEP) - self.step_at(began_at))
@@ -201,10 +217,10 @@ class EqualSteps:
         for cause in result.causes:
             if cause.peer_index is None or cause.peer_index in result.group or cause.code in _HAS_GONE:
                 continue
-            member = self._host.view.find_training(cause.peer_index)
+            member = self._network.view.find_training(cause.peer_index)
             if member is None or member.has_equal_steps:  # by now it may have finished, or be declared dead
                 text = f"round {result.round} lacks a peer despite equal steps: {describe_causes([cause])}"
-                self._host.notifier.say_once("left_out", text, about=cause.peer_index)
+                self.notifier.say_once("left_out", text, about=cause.peer_index)
 
     # ---- notes ------------------------------------------------------------------------------------------------------
 
@@ -214,7 +230,7 @@ class EqualSteps:
         rounds = self._history.rounds_with(member.peer_index)
         question = Question(self._begun_round, step, self._count_collectives(), rounds)
         if member.has_equal_steps or question.num_collectives is not None:
-            self._host.send_note(member.peer_id, _QUESTION + to_wire(question))
+            self._network.send_note(member.peer_id, _QUESTION + to_wire(question))
 
     def has_caught_up(self, member: Member, local_step: int) -> bool:
         """Returns whether a member has taken as many steps without coming, so that it may be waiting for this peer."""
@@ -238,13 +254,14 @@ class EqualSteps:
                     self._num_lacking = question.step - self._finished_step
                     self._lacks_more_from = question.round
                 self._publish(is_paused=True)
-            pause_s = max(0.0, self._host.clock() - self.active_at_s)
+            pause_s = max(0.0, time.monotonic() - self.active_at_s)
             answer = Answer(self.step_at(self._finished_step), pause_s, self._begun_round)
-        self._host.send_note(sender, _ANSWER + to_wire(answer))
+        self._network.send_note(sender, _ANSWER + to_wire(answer))
 
     def _is_waiting_for_sender(self, question: Question) -> bool:
         count = self._count_collectives()
-        is_stuck_on_device = self._host.sent_at_s == math.inf
+        pending = self._network.pending_round  # read it once: the training thread may end it
+        is_stuck_on_device = pending is not None and pending.sent_at_s == math.inf
         is_outdated = question.round <= (self._previous_round if is_stuck_on_device else self._begun_round)
         if is_outdated or count is None or question.num_collectives is None:
             return False
@@ -252,22 +269,24 @@ class EqualSteps:
         return count > max(their_count, self._num_passed)
 
     def _count_collectives(self) -> int | None:
-        count = self._host.count_collectives()
+        count = self._count_all_collectives()
         return None if count is None else count - self._count_at_start
 
     def _publish(self, **fields: float) -> None:
         with self._lock:
-            own = self._host.own
+            own = self._network.own_member
             if changed := {name: value for name, value in fields.items() if getattr(own, name) != value}:
-                self._host.update_record(**changed)
+                self._network.update_record(**changed)
 
 
 class GroupmateWatch:
     """Follows the missing groupmates during one wait. Its times count from the beginning of that wait."""
 
-    def __init__(self, gossip: GossipConfig, host: Host, timer: RoundTimer, steps: EqualSteps, local_step: int) -> None:
+    def __init__(
+        self, gossip: GossipConfig, network: NetworkClient, timer: RoundTimer, steps: EqualSteps, local_step: int
+    ) -> None:
         self._gossip = gossip
-        self._host = host
+        self._network = network
         self._timer = timer
         self._steps = steps
         self._local_step = local_step
@@ -292,7 +311,7 @@ class GroupmateWatch:
 
         released_at_s = self._released_at_s[member.peer_id]
         if waited_s >= released_at_s:
-            self._host.awaits_groupmates = False
+            self._network.signals.awaits_groupmates = False
         return released_at_s
 
     def _patience_s(self, member: Member, waited_s: float) -> float:
@@ -313,7 +332,7 @@ class GroupmateWatch:
         longest_s = 2 * max(1.0, self._timer.interval_steps) * self._gossip.max_pause_s
 
         if waited_s >= _NOTICE_S:
-            self._host.notifier.say_once(
+            self._steps.notifier.say_once(
                 "waiting_for_step",
                 f"waiting for {member.name} to reach the same step (gossip.equal_steps), for at most "
                 f"{max_pause_s:g} s without a step (gossip.max_pause_s)",
@@ -324,8 +343,8 @@ class GroupmateWatch:
         self._steps.overdue.add(member.peer_index)
         self._released_at_s[member.peer_id] = waited_s + _REPLY_S
         if self._steps.is_enabled:  # the limit of a guest must not shorten the waits of all others
-            self._host.send_note(member.peer_id, GAVE_UP)
-        self._host.notifier.say_once(
+            self._network.send_note(member.peer_id, GAVE_UP)
+        self._steps.notifier.say_once(
             "long_pause",
             f"it has waited {waited_s:.0f} s for {member.name}, and trains on, so the result may differ from DDP's: if "
             "that pause is intended, raise gossip.max_pause_s",

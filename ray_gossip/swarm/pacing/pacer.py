@@ -15,22 +15,26 @@ them, a late member listens (`swarm/network/listening.py`), or is left out after
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterator, Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import RoundReport
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.pacing.auto_pace import AutoPace
 from ray_gossip.swarm.pacing.equal_steps import FIRST_QUESTION_S, EqualSteps, GroupmateWatch
-from ray_gossip.swarm.pacing.host import Host, Wait, WaitReason, Work
 from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.pacing.round_timing import RoundTimer
+from ray_gossip.swarm.pacing.stopwatch import TrainerStopwatch
 from ray_gossip.swarm.protocol.group_formation import Lateness
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
@@ -44,6 +48,14 @@ _MAX_STAGES = 16  # of an exact round
 _MIN_POLL_S, _MAX_POLL_S, _POLL_SHARE = 0.02, 0.5, 0.25  # of the wait so far
 _DEVICE_POLL_S = 0.001
 _ON_ITS_WAY_BACK = {Code.CAME_LATE, Code.CATCHING_UP}
+
+WaitReason = Literal[
+    "mean",  # the round in flight
+    "groupmate",  # the same, while it lacks a member that keeps equal steps
+    "device",  # the accelerator still has steps to finish, so the wait costs nothing
+    "listener",  # the round to which the network process is listening
+    "download",  # the peer catches up, and its steps would be lost
+]
 
 
 class Deadline(NamedTuple):
@@ -74,22 +86,41 @@ class PacedRound:
 class Pacer:
     """Takes one peer from the end of a local step to the beginning of the next.
 
-    Its generators yield what the host must do. The host reports back with `begin_round` and `end_round`.
+    Args:
+        serve_model_requests: is called regularly during any wait for the network, with the local step.
+        count_collectives: see `PeerEngine`.
+        needs_gain: see `AutoPace`.
+
+    Attributes:
+        while_waiting: is called regularly while a groupmate is slower or a transfer runs, with the local step.
     """
 
     round: PacedRound
 
     def __init__(
-        self, gossip: GossipConfig, host: Host, planner: RoundPlanner, *, has_skewed_shards: bool = False
+        self,
+        config: Config,
+        network: NetworkClient,
+        planner: RoundPlanner,
+        *,
+        serve_model_requests: Callable[[int], None],
+        count_collectives: Callable[[], int | None],
+        needs_gain: Callable[[], bool],
     ) -> None:
-        self._gossip = gossip
-        self._host = host
+        self._gossip = gossip = config.gossip
+        self._network = network
+        self._signals = network.signals
+        self._notifier = Notifier(network.notices.append)
         self._planner = planner
+        self._serve_model_requests = serve_model_requests
+        self.while_waiting: Callable[[int], None] = lambda local_step: None
+
         self._is_auto = gossip.has_auto_interval
         self.timer = RoundTimer(gossip, position=0.0)
-        self.lag = LagTracker(host.clock, host.notifier)
-        self.equal_steps = EqualSteps(gossip, host, self.timer)
-        self._auto = AutoPace(gossip, host, self.timer, planner, has_skewed_shards=has_skewed_shards)
+        self.stopwatch = TrainerStopwatch(network.signals, self.timer)
+        self.lag = LagTracker(time.monotonic, self._notifier)
+        self.equal_steps = EqualSteps(gossip, network, self.timer, self.stopwatch, count_collectives)
+        self._auto = AutoPace(config, self.timer, planner, needs_gain)
         self.share: WorkShare = "open"
         self._has_joined_late = False
         self._is_idle = False  # its latest round has found nobody, so its interval grows
@@ -113,7 +144,7 @@ class Pacer:
         """
         self._has_joined_late = is_late
         self.lag.time.begin_lap(local_step)
-        self.lag.record_members(self._host.view)
+        self.lag.record_members(self._network.view)
         self.timer.start(self._position(local_step), round=first_round, is_late=is_late)
         self.equal_steps.start(is_together=not is_late and self.share == "fixed")
         if not is_late and self.equal_steps.is_enabled:
@@ -122,7 +153,7 @@ class Pacer:
     def stop(self) -> None:
         """Ends equal steps after the last round. Slower peers keep their groups and gains until they have got there."""
         if self.equal_steps.is_enabled:
-            self._host.update_record(last_round=self.timer.next_round - 1)
+            self._network.update_record(last_round=self.timer.next_round - 1)
         self.equal_steps.disable()
 
     def skip_steps(self, local_step: int, reached: int) -> None:
@@ -143,70 +174,82 @@ class Pacer:
 
     # ---- what happens after a step ----------------------------------------------------------------------------------
 
-    def after_step(self, local_step: int) -> Iterator[Work | Wait]:
-        """Yields all that must happen before the next local step."""
-        self.equal_steps.active_at_s = self._host.clock()
-        self.equal_steps.before_rounds()
-        if self._has_round and (yield from self._wait_if_mean_is_due(local_step)):
-            yield Work.APPLY_ROUND
+    def after_step(
+        self,
+        local_step: int,
+        begin_round: Callable[[int], None],
+        apply_round: Callable[[int], list[RoundReport]],
+        apply_missed_rounds: Callable[[int], None],
+    ) -> list[RoundReport]:
+        """Does all that must happen before the next local step. Returns the reports of the rounds that have ended.
 
-        while not self._has_round and (yield from self._prepare_round(local_step)):
-            yield Work.BEGIN_ROUND
-            if (yield from self._wait_if_mean_is_due(local_step)):
-                yield Work.APPLY_ROUND
+        The three functions get the local step, and work on the model. The first two call `begin_round` and `end_round`.
+        """
+        network, reports = self._network, list[RoundReport]()
+        self.equal_steps.active_at_s = time.monotonic()
+        self.equal_steps.before_rounds()
+        if network.pending_round and self._wait_if_mean_is_due(local_step):
+            reports += apply_round(local_step)
+
+        while not network.pending_round and self._prepare_round(local_step, apply_missed_rounds):
+            begin_round(local_step)
+            if self._wait_if_mean_is_due(local_step):
+                reports += apply_round(local_step)
                 if not self.round.is_overtaken:
                     break
         self.equal_steps.after_rounds(local_step)
+        return reports
 
-    def finish_round(self, local_step: int) -> Iterator[Wait]:
+    def finish_round(self, local_step: int) -> None:
         """Waits until the round in flight has ended, when the peer cannot train on instead.
 
         Raises:
             SwarmError: the round has outlasted all deadlines of the network process.
         """
-        host, started = self._host, self._host.clock()
-        yield from self._wait_for_round(local_step, self._longest_round_s)
-        host.awaits_groupmates = False  # a groupmate at the same step may never begin this round
-        yield from self.wait_until(host.has_round_ended, Deadline("mean", self._longest_round_s()))
-        self.round.blocked_s += host.clock() - started
-        if not host.has_round_ended():
+        network, started = self._network, time.monotonic()
+        self._wait_for_round(local_step, self._longest_round_s)
+        self._signals.awaits_groupmates = False  # a groupmate at the same step may never begin this round
+        self.wait_until(network.has_round_ended, Deadline("mean", self._longest_round_s()), local_step)
+        self.round.blocked_s += time.monotonic() - started
+        if not network.has_round_ended():
             raise SwarmError(
-                f"round {self.round.number} has not ended for {host.clock() - started:.0f} s: check whether the device "
-                "hangs, or raise gossip.allreduce_s"
+                f"round {self.round.number} has not ended for {time.monotonic() - started:.0f} s: check whether the "
+                "device hangs, or raise gossip.allreduce_s"
             )
 
     @property
-    def _has_round(self) -> bool:
-        return self._host.sent_at_s is not None
+    def _called_round(self) -> int:
+        """The latest round that any member has begun."""
+        return self._signals.latest_round_started_by_groupmate
 
     def _position(self, local_step: int) -> float:
-        return float(local_step) if self.timer.is_counting_steps else self._host.clock()
+        return float(local_step) if self.timer.is_counting_steps else time.monotonic()
 
     def _is_due(self, local_step: int) -> bool:
         """Returns whether the next round is due, or a groupmate has called this peer to it."""
-        timer, host = self.timer, self._host
-        if self._is_idle and self.equal_steps.is_enabled and len(host.view.training) > 1:
+        timer, network = self.timer, self._network
+        if self._is_idle and self.equal_steps.is_enabled and len(network.view.training) > 1:
             # It would ignore the call of a peer that is back, whose message would grow stale for a whole interval.
             self._is_idle = False
             timer.end_idle_interval()
 
         may_wait = self._is_auto and not self._gossip.delay and timer.interval_multiplier == 1
-        may_wait &= len(host.view.training) > 1
+        may_wait &= len(network.view.training) > 1
         timer.is_waiting = may_wait and self._planner.agreed_waiting_bits(timer.next_round) > 0
-        return self._gossip.group_size > 1 and timer.is_due(self._position(local_step), called=host.called_round)
+        return self._gossip.group_size > 1 and timer.is_due(self._position(local_step), called=self._called_round)
 
-    def _prepare_round(self, local_step: int) -> Generator[Work | Wait, None, bool]:
+    def _prepare_round(self, local_step: int, apply_missed_rounds: Callable[[int], None]) -> bool:
         """Returns whether a round should begin now. A peer that has missed rounds first needs their means."""
-        host, is_due = self._host, self._is_due(local_step)
-        if not host.has_listened:
+        network, is_due = self._network, self._is_due(local_step)
+        if not network.has_listened:
             return is_due
 
-        yield from self._wait_for_device(0)  # so that it listens for as long as it cannot send
-        deadline = host.clock() + self._gossip.max_pause_s
-        while not (yield from self._take_missed_rounds(local_step)):
-            if not self._waits_for_download(local_step) or host.is_leaving or host.clock() > deadline:
+        self._wait_for_device(0, local_step)  # so that it listens for as long as it cannot send
+        deadline = time.monotonic() + self._gossip.max_pause_s
+        while not self._take_missed_rounds(local_step, apply_missed_rounds):
+            if not self._waits_for_download(local_step) or network.is_leaving or time.monotonic() > deadline:
                 return False
-            yield Wait("download", max(_LATE_AFTER_S, min(_MAX_POLL_S, self.timer.usual_step_s)))
+            self._block("download", max(_LATE_AFTER_S, min(_MAX_POLL_S, self.timer.usual_step_s)), local_step)
         return (self._gossip.allows_listening and not self.equal_steps.is_enabled) or self._is_due(local_step)
 
     def _waits_for_download(self, local_step: int) -> bool:
@@ -222,59 +265,60 @@ class Pacer:
 
     @property
     def _is_sitting_out(self) -> bool:
-        own = self._host.view.find_training(self._host.own.peer_index)  # with the fields of the network process
+        network = self._network
+        own = network.view.find_training(network.own_member.peer_index)  # with the fields of the network process
         return own is not None and own.is_sitting_out
 
-    def _take_missed_rounds(self, local_step: int) -> Generator[Work | Wait, None, bool]:
+    def _take_missed_rounds(self, local_step: int, apply_missed_rounds: Callable[[int], None]) -> bool:
         """Returns whether the references are up to date now."""
-        host, timer = self._host, self.timer
+        network, timer = self._network, self.timer
         limit_s = max(timer.usual_step_s, _MAX_WAIT_S if timer.is_waiting else _LATE_AFTER_S)
-        yield from self.wait_until(host.stop_listening, Deadline("listener", limit_s))
-        if not host.stop_listening():
+        self.wait_until(network.stop_listening, Deadline("listener", limit_s), local_step)
+        if not network.stop_listening():
             return False
 
-        yield Work.APPLY_MISSED_ROUNDS
+        apply_missed_rounds(local_step)
         if self._is_sitting_out:
-            self.lag.record_members(host.view, is_sitting_out=True)
+            self.lag.record_members(network.view, is_sitting_out=True)
             self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
-        return not host.has_listened
+        return not network.has_listened
 
-    def _wait_if_mean_is_due(self, local_step: int) -> Generator[Wait, None, bool]:
+    def _wait_if_mean_is_due(self, local_step: int) -> bool:
         """Waits as the table at the top says. Returns whether to apply the round in flight now."""
-        host, timer, round = self._host, self.timer, self.round
+        network, timer, round = self._network, self.timer, self.round
         staleness, has_equal_steps = local_step - round.local_step, self.equal_steps.is_enabled
-        if staleness and not has_equal_steps and host.clock() - round.began_at_s > self._gossip.max_pause_s:
-            host.awaits_groupmates = False  # its round waits in the background, where nothing else would end that
+        if staleness and not has_equal_steps and time.monotonic() - round.began_at_s > self._gossip.max_pause_s:
+            self._signals.awaits_groupmates = False  # its round waits in the background, where nothing else ends that
 
         lost_s = 0.0
         if round.delay is not None:
             if staleness < round.delay:
                 return False
-            lost_s = yield from self._wait_for_round(local_step, self._longest_round_s)
-            if host.is_leaving:
-                yield from self.finish_round(local_step)
+            lost_s = self._wait_for_round(local_step, self._longest_round_s)
+            if network.is_leaving:
+                self.finish_round(local_step)
         elif round.waiting_bits and not staleness:
-            lost_s = yield from self._wait_for_round(local_step, self._own_round_limit_s)
+            lost_s = self._wait_for_round(local_step, self._own_round_limit_s)
         elif not self._is_auto and not staleness:
             return False
         elif has_equal_steps and self._is_due(local_step):
             limit_s = self._allreduce_limit_s if self._is_auto else self._longest_round_s
-            lost_s = yield from self._wait_for_round(local_step, limit_s)
+            lost_s = self._wait_for_round(local_step, limit_s)
         elif not self._is_auto and timer.is_due(self._position(local_step)):
-            lost_s = yield from self._wait_for_round(local_step, self._allreduce_limit_s)
+            lost_s = self._wait_for_round(local_step, self._allreduce_limit_s)
         elif self._is_auto or has_equal_steps:
-            yield from self._wait_for_device(1)  # the host can queue a mean only behind the steps that it has queued
+            self._wait_for_device(1, local_step)  # the host can queue a mean only behind the steps that it has queued
             if staleness == 1 and not has_equal_steps and self._is_mean_near():
-                lost_s = yield from self._wait_for_round(local_step, lambda: timer.usual_step_s)
+                lost_s = self._wait_for_round(local_step, lambda: timer.usual_step_s)
 
         round.blocked_s += lost_s
-        return host.has_round_ended()
+        return network.has_round_ended()
 
     def _is_mean_near(self) -> bool:
         """Returns whether to wait for the round that began one step ago: each further step of delay costs accuracy."""
         timer = self.timer
         is_frequent = timer.interval_before_round(timer.next_round) == 1  # else one more step hardly matters
-        if not is_frequent or not timer.allreduces_s or self._host.has_round_ended():
+        if not is_frequent or not timer.allreduces_s or self._network.has_round_ended():
             return False
         return max(timer.usual_matchmaking_s, timer.usual_allreduce_s) < _NEAR_STEPS * timer.usual_step_s
 
@@ -295,7 +339,7 @@ class Pacer:
 
     def _allreduce_limit_s(self) -> float:
         """The limit holds for all waits of a round together. It is 0 while a groupmate is late."""
-        if not self._host.is_in_allreduce and self._seconds_since_sent() > _LATE_AFTER_S:
+        if not self._signals.is_in_allreduce and self._seconds_since_sent() > _LATE_AFTER_S:
             return 0.0
         limit_s = _ALLREDUCE_WAIT_FACTOR * self.timer.usual_allreduce_s or _FIRST_ALLREDUCE_WAIT_S
         return limit_s - self.round.blocked_s
@@ -310,43 +354,45 @@ class Pacer:
         return math.inf
 
     def _seconds_since_sent(self) -> float:
-        assert self._host.sent_at_s is not None
-        return self._host.clock() - self._host.sent_at_s
+        assert self._network.pending_round is not None
+        return time.monotonic() - self._network.pending_round.sent_at_s
 
     # ---- waits ------------------------------------------------------------------------------------------------------
 
-    def wait_until(self, is_over: Callable[[], bool], deadline: Deadline) -> Iterator[Wait]:
-        return self._wait(lambda _: _OVER if is_over() else deadline)
+    def wait_until(self, is_over: Callable[[], bool], deadline: Deadline, local_step: int) -> None:
+        self._wait(lambda _: _OVER if is_over() else deadline, local_step)
 
-    def _wait_for_device(self, num_steps: int) -> Iterator[Wait]:
+    def _wait_for_device(self, num_steps: int, local_step: int) -> None:
         """Waits while the device has more than so many steps to finish, unless the round in flight ends first."""
-        host = self._host
-        if host.is_device_behind(num_steps):
-            yield from self.wait_until(
-                lambda: not host.is_device_behind(num_steps) or host.has_round_ended(),
+        network = self._network
+        if self.stopwatch.is_device_behind(num_steps):
+            self.wait_until(
+                lambda: not self.stopwatch.is_device_behind(num_steps) or network.has_round_ended(),
                 Deadline("device", self._gossip.max_pause_s),
+                local_step,
             )
 
-    def _wait_for_round(self, local_step: int, limit_s: Callable[[], float]) -> Generator[Wait, None, float]:
+    def _wait_for_round(self, local_step: int, limit_s: Callable[[], float]) -> float:
         """Waits for slower members with equal steps, and then at most `limit_s`. Returns the seconds that were lost."""
-        host = self._host
-        watch = GroupmateWatch(self._gossip, host, self.timer, self.equal_steps, local_step)
+        network = self._network
+        watch = GroupmateWatch(self._gossip, network, self.timer, self.equal_steps, local_step)
         waits_for_members = self.equal_steps.is_enabled or limit_s == self._longest_round_s
         all_came_at_s: float | None = None
 
         def find_deadline(waited_s: float) -> Deadline:
             nonlocal all_came_at_s
-            if host.is_leaving or host.has_round_ended():
+            if network.is_leaving or network.has_round_ended():
                 return _OVER
-            self.equal_steps.active_at_s = host.clock()
-            lateness, index = host.missing
-            member = host.view.find_training(index)
+            self.equal_steps.active_at_s = time.monotonic()
+            lateness, index = self._signals.missing
+            member = network.view.find_training(index)
             if member is not None:
                 if self._seconds_since_sent() >= self._tolerated_lateness_s(member, lateness):
                     return _OVER
                 watch.ask_if_due(member, waited_s)
 
-            if waits_for_members and host.awaits_groupmates and lateness in (Lateness.AWAITED, Lateness.NOT_KNOWN):
+            is_awaited = lateness in (Lateness.AWAITED, Lateness.NOT_KNOWN)
+            if waits_for_members and self._signals.awaits_groupmates and is_awaited:
                 all_came_at_s = None
                 if member is None:
                     return Deadline("mean", self._gossip.max_pause_s)
@@ -357,34 +403,55 @@ class Pacer:
                 all_came_at_s = waited_s
             return Deadline("mean", all_came_at_s + limit_s())
 
-        if host.is_device_behind(0) and (waits_for_members or limit_s() > 0):
-            yield from self._wait_for_device(0)
-        started = host.clock()
-        yield from self._wait(find_deadline)
-        return host.clock() - started
+        if self.stopwatch.is_device_behind(0) and (waits_for_members or limit_s() > 0):
+            self._wait_for_device(0, local_step)
+        started = time.monotonic()
+        self._wait(find_deadline, local_step)
+        return time.monotonic() - started
 
-    def _wait(self, find_deadline: Callable[[float], Deadline]) -> Iterator[Wait]:
+    def _wait(self, find_deadline: Callable[[float], Deadline], local_step: int) -> None:
         """The only loop that waits. `find_deadline` gets the seconds so far."""
-        waited_s, timer = 0.0, AwakeTimer(self._host.clock)
+        waited_s, timer = 0.0, AwakeTimer(time.monotonic)
         while (deadline := find_deadline(waited_s)).seconds > waited_s:
             poll_s = min(_MAX_POLL_S, max(_MIN_POLL_S, _POLL_SHARE * waited_s))
-            if deadline.reason == "device":  # nothing wakes the host, and the device must not run out of work
+            if deadline.reason == "device":  # nothing wakes this thread, and the device must not run out of work
                 poll_s = _DEVICE_POLL_S
-            yield Wait(deadline.reason, min(poll_s, deadline.seconds - waited_s))
+            self._block(deadline.reason, min(poll_s, deadline.seconds - waited_s), local_step)
             waited_s += timer.lap_s()
 
-    # ---- what the host reports --------------------------------------------------------------------------------------
+    def _block(self, reason: WaitReason, seconds: float, local_step: int) -> None:
+        """Blocks for so long, or until the round in flight or the listener's round has ended."""
+        network, pending = self._network, self._network.pending_round
+        if reason == "listener":
+            network.stop_listening(seconds)
+            return
+        if reason == "download":
+            time.sleep(seconds)
+        elif pending is None or pending.outcome is not None:
+            time.sleep(seconds)
+            return
+        elif pending.wait(seconds):
+            return
+
+        network.restart_if_dead_or_hung()
+        if reason != "device":
+            self._signals.record_activity()  # or the others would consider this peer busy
+            self._serve_model_requests(local_step)
+        if reason in ("download", "groupmate") or (reason == "mean" and self._signals.is_in_allreduce):
+            self.while_waiting(local_step)
+
+    # ---- what the engine reports ------------------------------------------------------------------------------------
 
     def begin_round(self, local_step: int) -> PacedRound:
         """Fixes the number, the pace and the delay of the round that begins now."""
-        gossip, host, timer = self._gossip, self._host, self.timer
+        gossip, network, timer = self._gossip, self._network, self.timer
         delay = gossip.fixed_delay
         # Members with equal steps do not come when they are called, so a peer that has joined them must await them too.
         is_guest = self._has_joined_late and gossip.wants_equal_steps(has_fixed_share=True)
-        host.awaits_groupmates = self.equal_steps.is_enabled or is_guest
+        self._signals.awaits_groupmates = self.equal_steps.is_enabled or is_guest
 
-        is_awaited = self.equal_steps.is_enabled or (is_guest and delay is not None and host.view.has_equal_steps)
-        number = timer.begin_round(self._position(local_step), called=host.called_round, is_awaited=is_awaited)
+        is_awaited = self.equal_steps.is_enabled or (is_guest and delay is not None and network.view.has_equal_steps)
+        number = timer.begin_round(self._position(local_step), called=self._called_round, is_awaited=is_awaited)
         if delay and timer.is_counting_steps:  # the intervals of the warm-up may be shorter
             delay = min(delay, int(timer.interval_before_round(timer.next_round)))
 
@@ -393,7 +460,7 @@ class Pacer:
         self.round = PacedRound(
             number=number,
             local_step=local_step,
-            began_at_s=host.clock(),
+            began_at_s=time.monotonic(),
             interval_steps=None if self._previous_round_step is None else local_step - self._previous_round_step,
             waiting_bits=self._planner.agreed_waiting_bits(number) if timer.is_waiting else 0,
             delay=delay,
@@ -416,7 +483,7 @@ class Pacer:
     def add_steps_to_plan(self, plan: RoundPlan) -> RoundPlan:
         """Returns the plan of that round, with what groupmates must know of this peer's steps."""
         timer, local_step = self.timer, self.round.local_step
-        self.lag.record_members(self._host.view)
+        self.lag.record_members(self._network.view)
         self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
         worth = self.lag.worth(local_step, max_lag=self.max_lag)
         slow_work_s = timer.slow_work_to_send(self.round.number)
@@ -434,7 +501,7 @@ class Pacer:
         return plan._replace(worth=worth, pace=pace._replace(step=step, interval_steps=interval, step_s=step_s))
 
     def end_round(self, result: RoundResult, local_step: int) -> None:
-        """Records the result that the host has just applied."""
+        """Records the result that the engine has just applied."""
         timer, round = self.timer, self.round
         round.is_overtaken = result.is_overtaken
         if result.is_overtaken:
@@ -458,12 +525,13 @@ class Pacer:
 
         # Later rounds.
         waiting_steps = min(local_step - round.local_step, int(result.matchmaking_s / (timer.usual_step_s or math.inf)))
-        self.lag.record_members(self._host.view)
+        self.lag.record_members(self._network.view)
         self.lag.record_round(
             result, local_step=round.local_step, interval_steps=timer.interval_steps, waiting_steps=waiting_steps
         )
         if self._is_auto:
-            self._auto.record_round(result, has_equal_steps=self.equal_steps.is_enabled)
+            num_peers = len(self._network.view.training)
+            self._auto.record_round(result, num_peers=num_peers, has_equal_steps=self.equal_steps.is_enabled)
 
     def record_missed_rounds(self, missed: Sequence[MissedRound]) -> None:
         for each in missed:
@@ -475,13 +543,13 @@ class Pacer:
         if result.outcome == "averaged" or cause_codes(result.causes) & _ON_ITS_WAY_BACK:
             return False
         # With equal steps, its next group would wait for a longer interval, and then take it too.
-        return not self.equal_steps.is_enabled or len(self._host.view.training) <= 1
+        return not self.equal_steps.is_enabled or len(self._network.view.training) <= 1
 
     def _report_missed_delay(self, result: RoundResult, local_step: int) -> None:
         round = self.round
         staleness = local_step - round.local_step
         if round.delay is not None and staleness > round.delay and result.outcome == "averaged":
-            self._host.notifier.say_once(
+            self._notifier.say_once(
                 "missed_delay",
                 f"round {result.round} had a delay of {staleness} instead of {round.delay} (gossip.delay), because a "
                 "groupmate had paused or was at another step",

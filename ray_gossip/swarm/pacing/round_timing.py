@@ -15,15 +15,13 @@ _MAX_WORK_SHARE = 0.3  # of a peer's time, for rounds; above WORK_BUDGET, so tha
 _SLOW_WORK_SHARE = 0.36  # with a round at each step; above it, a peer asks for fewer
 _RELAY_ROUNDS = 4  # within which a report crosses the axes of a grid
 _IDLE_INTERVAL = 16  # local steps between rounds while they find nobody to average with
-_RECENT_ROUNDS = 16
+RECENT_ROUNDS = 16
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
 QUANTIZED_WAIT_STEPS = 64  # a long wait, because a member that is left out must catch up
 _MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
 _USUAL_LAG = 2  # a peer that has paused or come late, and is further behind, has probably missed those rounds
 _SYNCHRONOUS_S = 5.0  # with a fixed delay, a missing groupmate may be this late
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
-_BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
-_BUSY_STEPS = 4
 
 
 class RoundTimer:
@@ -45,13 +43,13 @@ class RoundTimer:
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core
-        self._work_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self._work_s: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self.usual_step_s = 0.0  # the median of recent local steps
         self.usual_core_wait_s = 0.0  # the part of it in which a step waits for a core
         self.usual_work_s = 0.0  # the median time that the device has worked on recent rounds
         self._slow_work_s = deque[tuple[int, float]](maxlen=_RELAY_ROUNDS)  # with the number of each round
-        self._matchmakings_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
-        self.allreduces_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self._matchmakings_s: deque[float] = deque(maxlen=RECENT_ROUNDS)
+        self.allreduces_s: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self.groupmate_step_s = 0.0  # of the slowest groupmate, if steps wait for it: with equal steps or a delay
         self.is_counting_steps = gossip.seconds is None  # positions are local steps rather than seconds
         self.is_waiting = False  # every step waits for a round
@@ -242,8 +240,3 @@ class RoundTimer:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + (1 + delay) * self.slowest_step_s
         quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
-
-
-def busy_after_s(usual_step_s: float) -> float:
-    """Returns the pause after which a trainer counts as busy."""
-    return max(_BUSY_S, _BUSY_STEPS * usual_step_s)

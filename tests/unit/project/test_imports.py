@@ -29,8 +29,8 @@ checkpoints
 state
 swarm/protocol swarm/access data
 swarm/codec models
-swarm/pacing
 swarm/link
+swarm/pacing
 swarm/joining
 swarm/gossip
 swarm/gradients
@@ -145,18 +145,12 @@ def test_submission_is_the_only_cli_module_that_imports_ray() -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "module",
-    ["config", "cli.arguments", "events.records", "api.launch", "cli.status", "tuning.sweep", "swarm.pacing.pacer"],
+    ["config", "cli.arguments", "events.records", "api.launch", "cli.status", "tuning.sweep", "swarm.codec.planning"],
 )
 def test_lightweight_modules_do_not_import_torch_ray_or_hivemind(module: str) -> None:
     code = f"import ray_gossip.{module}, sys; print(*(set(sys.modules) & {HEAVY!r}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
     assert done.stdout.split() == []
-
-
-def test_pacing_reads_no_clock_and_does_no_io() -> None:
-    names = {name for path in MODULES if noun(path) == "swarm/pacing" for name in imported(path)}
-    assert "math" in names
-    assert not [name for name in names if name in ("time", "os", "socket") or name.startswith("ray_gossip.system")]
 
 
 @pytest.mark.thorough

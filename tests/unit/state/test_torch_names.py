@@ -38,7 +38,7 @@ def test_peer_trains_without_the_count_of_collectives(monkeypatch, capfd):
         monkeypatch.delattr(torch._C._distributed_c10d.Backend, "_get_sequence_number_for_group")
         with ray_gossip.join(torch.nn.Linear(1, 1)) as peer, monkeypatch.context() as patch:
             patch.setitem(distributed.distributed_c10d._world.pg_group_ranks, distributed.group.WORLD, {0: 0, 1: 1})
-            assert peer.runtime.swarm_client.engine.host.count_collectives() is None
+            assert peer.runtime.swarm_client.engine.count_collectives() is None
             peer.step()
     finally:
         distributed.destroy_process_group()

@@ -43,10 +43,9 @@ class Rounds(FakeNetwork):
         return answered("done")
 
     def start_round(self, request, wait_for_message):
-        pending = super().start_round(request, wait_for_message)
+        super().start_round(request, wait_for_message)
         self.requests.append(request)
         self.run_round(self._process.link.take_request().round)
-        return pending
 
     def run_round(self, round):
         result = RoundResult.from_interruption(round, "it died")
@@ -214,7 +213,7 @@ class SlowState(VectorState):
 
 
 def test_peer_is_busy_only_after_its_work_on_a_round(monkeypatch):
-    monkeypatch.setattr("ray_gossip.swarm.pacing.round_timing._BUSY_S", 0.3)
+    monkeypatch.setattr("ray_gossip.swarm.link.shared_memory._BUSY_S", 0.3)
     network, state = Rounds((0, 1)), SlowState(torch.zeros(4))
     engine = engine_on(network)
     engine.attach(state)

@@ -13,9 +13,8 @@ from ray_gossip.loop.swarm_entry import start_swarm
 from ray_gossip.state.optimizers.optimizer_state import export_optimizer_state
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
 from ray_gossip.swarm.joining.snapshot import Snapshot
-from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.link.ipc import FailedDownload, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError
-from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.members import MembershipView, SwarmProgress
 from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.members import member

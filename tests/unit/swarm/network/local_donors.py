@@ -12,12 +12,12 @@ from hivemind.proto.averaging_pb2 import DownloadData
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.link.ipc import FailedDownload
 from ray_gossip.swarm.network.donor import Donor
 from ray_gossip.swarm.network.download_channels import DownloadChannels
 from ray_gossip.swarm.network.downloader import Downloader
 from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
-from ray_gossip.swarm.protocol.catching_up import FailedDownload
 from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, PartRequest, from_wire
 from tests.unit.fake_network import answered
 from tests.unit.members import joined_peer, member

@@ -27,24 +27,24 @@ from tests.unit.swarm.pacing.scripted_host import ScriptedHost
     ],
 )
 def test_fixed_share_means_equal_steps(share, gossip, is_equal):
-    assert ScriptedHost(share, **gossip).own.is_awaited == is_equal
+    assert ScriptedHost(share, **gossip).own_member.is_awaited == is_equal
 
 
 def test_shared_work_ends_equal_steps():
     host = ScriptedHost("fixed", steps=5)
     host.pacer.set_share("shared")
-    assert not host.own.is_awaited
+    assert not host.own_member.is_awaited
     host.called_round = 0
     host.train()
-    assert (host.begun, host.awaits_groupmates, host.own.is_awaited) == ([1], False, False)
+    assert (host.begun, host.awaits_groupmates, host.own_member.is_awaited) == ([1], False, False)
 
 
 def test_replacement_is_awaited_from_its_first_step_and_comes_when_called():
     host = ScriptedHost("fixed", is_late=True, steps=5)
-    assert host.own.is_paused
+    assert host.own_member.is_paused
     host.called_round = 0
     host.train()
-    assert (host.own.is_awaited, host.begun) == (True, [1])
+    assert (host.own_member.is_awaited, host.begun) == (True, [1])
 
 
 def test_guest_awaits_members_in_the_background_until_its_own_deadline():
@@ -58,9 +58,9 @@ def test_finished_peer_counts_in_the_rounds_that_it_has_done():
     host = ScriptedHost("fixed", steps=5, delay=0)
     host.train(12)
     host.pacer.stop()
-    view = MembershipView((host.own._replace(is_done=True), *host.view.members))
+    view = MembershipView((host.own_member._replace(is_done=True), *host.view.members))
     assert [len(view.training_in_round(round)) for round in (0, 1, 2)] == [3, 3, 2]
-    assert not host.own.is_awaited
+    assert not host.own_member.is_awaited
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_peer_that_still_joins_does_not_take_earlier_collectives_for_a_barrier()
     host = ScriptedHost("fixed", is_joining=True, steps=1, delay=0)
     host.num_collectives = 3
     ask(host, round=0, step=1, num_collectives=0)
-    assert host.own.is_awaited
+    assert host.own_member.is_awaited
 
 
 def host_in_collective(share="fixed"):
@@ -254,17 +254,21 @@ def host_in_collective(share="fixed"):
 def test_peer_pauses_in_a_collective_that_the_waiter_has_not_reached(round, count, common_rounds, is_paused):
     host = host_in_collective()
     answer = ask(host, round, 10, count, common_rounds)
-    assert (host.own.is_paused, host.own.is_awaited, answer.step) == (is_paused, not is_paused, 10 if is_paused else 7)
+    assert (host.own_member.is_paused, host.own_member.is_awaited, answer.step) == (
+        is_paused,
+        not is_paused,
+        10 if is_paused else 7,
+    )
     host.train()
-    assert host.own.is_awaited
+    assert host.own_member.is_awaited
 
 
 def test_peer_without_equal_steps_pauses_there_too_but_not_for_its_loader():
     host = host_in_collective("shared")
     host.pacer.equal_steps.pause()
-    assert not host.own.is_paused
+    assert not host.own_member.is_paused
     ask(host, 1, 0, 3)
-    assert host.own.is_paused
+    assert host.own_member.is_paused
 
 
 @pytest.mark.parametrize("is_device_behind", [False, True])
@@ -273,7 +277,7 @@ def test_later_step_proves_the_end_of_a_collective_only_if_the_device_has_finish
     host.device_ready_at = math.inf if is_device_behind else 0.0
     host.train()
     ask(host, 1, 10, 3)
-    assert host.own.is_paused == is_device_behind
+    assert host.own_member.is_paused == is_device_behind
 
 
 def test_steps_that_a_peer_lacks_at_a_collective_count_as_taken():
@@ -291,7 +295,7 @@ def test_loader_releases_the_others_only_if_both_sides_have_waited():
         host.called_round = int(is_called)
         host.now += seconds
         host.pacer.equal_steps.wait_for_work()
-        are_paused.append(host.own.is_paused)
+        are_paused.append(host.own_member.is_paused)
         host.train()
     assert are_paused == [False, False, True]
 
@@ -307,7 +311,7 @@ def test_round_whose_message_is_stuck_behind_a_collective_counts_as_not_begun():
     host = host_in_collective()
     host.sent_at_s = math.inf
     assert ask(host, 0, 5, 3) == (7, 0.0, 0)
-    assert host.own.is_paused
+    assert host.own_member.is_paused
 
 
 def test_only_the_first_lag_after_a_collective_is_forgiven_and_lacking_steps_add_up():
@@ -352,7 +356,12 @@ def test_after_one_long_pause_a_peer_is_awaited_only_briefly():
     host = ScriptedHost("fixed", steps=5)
     host.num_long_pauses, host.called_round = 1, 14
     host.train()
-    assert (host.own.max_pause_s, host.own.is_paused, host.begun, host.codes) == (2.0, False, [1], ["catching_up"])
+    assert (host.own_member.max_pause_s, host.own_member.is_paused, host.begun, host.codes) == (
+        2.0,
+        False,
+        [1],
+        ["catching_up"],
+    )
     host.called_round = 15
     host.train(5)
     assert host.begun == [1, 6]

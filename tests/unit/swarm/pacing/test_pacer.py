@@ -312,7 +312,7 @@ def test_round_that_never_ends_is_an_error_after_the_last_step():
     host.allreduce_s = math.inf
     host.train()
     with pytest.raises(SwarmError, match="round 0 has not ended"):
-        host.follow(host.pacer.finish_round(1))
+        host.pacer.finish_round(1)
 
 
 def test_failed_rounds_do_not_show_how_long_an_allreduce_takes():
@@ -381,7 +381,7 @@ def test_last_round_awaits_a_slow_member_before_it_has_a_deadline():
     host, seen = ScriptedHost("fixed", steps=1), set()
     host.late_s, host.on_note = 9.0, lambda _: seen.add(host.awaits_groupmates)
     host.train()
-    host.follow(host.pacer.finish_round(1))
+    host.pacer.finish_round(1)
     assert (seen, host.awaits_groupmates, host.pacer.round.blocked_s) == ({True}, False, pytest.approx(9.01))
 
 

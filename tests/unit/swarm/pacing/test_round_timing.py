@@ -5,7 +5,8 @@ import pytest
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, RoundTimer, busy_after_s
+from ray_gossip.swarm.link.shared_memory import busy_after_s
+from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, RoundTimer
 
 
 def round_timer_at_step(gossip, local_step):
