@@ -62,8 +62,5 @@ def find_best(models: Sequence[Worth]) -> Worth:
 def worth_of_mean(models: Sequence[Worth]) -> Worth:
     """Returns the worth of the mean of models that all count. It unites their histories."""
     best = find_best(models)
-    return best._replace(
-        trained_ms=max([each.trained_ms for each in models]),
-        age=max([each.age for each in models]),
-        parted_at_ms=max([each.parted_at_ms for each in models]),
-    )
+    trained_ms, age, parted_at_ms, *_ = map(max, zip(*models, strict=True))
+    return Worth(trained_ms, age, parted_at_ms, best.step_ms, best.max_lag)

@@ -272,7 +272,7 @@ class RoundRunner:
             raise RoundAborted("alone")
         if decision.obstacle is not None:
             raise RoundAborted("alone", *decision.obstacle)
-        if self._layout.message_bytes(decision.plan.format) > len(self._slicer.answer):
+        if self._layout.message_bytes(decision.plan.format) > self._slicer.answer.numel():
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
         if decision.plan.is_listening:  # nobody has sent anything, so the reference stays
             rounds.keep_group()
