@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -125,6 +126,12 @@ class BackwardHooks:
         self._await_end_of_pass()
 
     def _await_end_of_pass(self) -> None:
+        compiler = sys.modules.get("torch._dynamo.compiled_autograd")  # importing it would take seconds
+        if getattr(compiler, "in_compiled_autograd_region", False):
+            raise UserError(
+                "compiled autograd does not tell when a backward pass ends, so no gradients would be averaged: turn it "
+                "off, or use gossip.average=weights"
+            )
         if (task := torch._C._current_graph_task_id()) != self._graph_task:
             self._graph_task = task
             queue = Variable._execution_engine.queue_callback

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
@@ -19,7 +19,7 @@ from ray_gossip.loop.uneven_inputs import WatchedDataParallel
 from ray_gossip.state.tensors.hidden_state import hide_attribute
 from ray_gossip.state.torch_names import check_torch_targets
 
-REPLACED_METHODS = ("register_comm_hook", "_sync_module_buffers")
+REPLACED_METHODS = ("register_comm_hook", "_register_builtin_comm_hook", "_sync_module_buffers")
 _HOOKS_THAT_STEP = ("optimizer_overlap_hooks", "ddp_zero_hook")  # modules of torch
 
 
@@ -50,7 +50,8 @@ class DdpHooks:
         self.num_active_ranks: int | None = None
 
         self._register_with_reducer()
-        for name, method in zip(REPLACED_METHODS, (self._register_script_hook, self._sync_buffers), strict=True):
+        methods = self._register_script_hook, self._register_builtin_hook, self._sync_buffers
+        for name, method in zip(REPLACED_METHODS, methods, strict=True):
             vars(wrapper)[name] = torch.compiler.disable(method)
             if not isinstance(wrapper, WatchedDataParallel):  # which leaves them out of its copies by itself
                 hide_attribute(wrapper, name)
@@ -83,6 +84,11 @@ class DdpHooks:
             type(wrapper).register_comm_hook(wrapper, state, hook)
         finally:
             self._register_with_reducer()
+
+    def _register_builtin_hook(self, comm_hook_type: Any) -> None:
+        """Registers the same hook in Python, because this one cannot call a hook of C++."""
+        hook = {"ALLREDUCE": allreduce_hook, "FP16_COMPRESS": fp16_compress_hook}[comm_hook_type.name]
+        self._register_script_hook(self._wrapper().process_group, hook)
 
     def _on_bucket(self, hook: Callable[..., Future[Tensor]], state: object, bucket: Any) -> Future[Tensor]:
         is_in_backward = torch._C._current_graph_task_id() >= 0  # a rank without batches reduces zeros in `Join`

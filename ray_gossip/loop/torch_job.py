@@ -11,6 +11,7 @@ import socket
 from collections import defaultdict
 from typing import Any, SupportsIndex, cast
 
+import torch
 from torch import distributed, nn
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from torch.distributed.algorithms.join import JoinHook
@@ -198,7 +199,7 @@ def _refuse_outer_ddp() -> None:
     """Makes DDP's constructor raise UserError for a model that has peers, as in accelerate's `prepare`."""
 
     def check(parent: nn.Module, _: str, child: nn.Module | None) -> None:
-        if not isinstance(parent, DistributedDataParallel) or child is None:
+        if torch.compiler.is_compiling() or not isinstance(parent, DistributedDataParallel) or child is None:
             return
         if any(isinstance(each, PeerDataParallel) for each in child.modules()):
             raise UserError(

@@ -313,3 +313,47 @@ def test_builtin_loop_learns_all_classes_from_shards_with_half_of_them():
 @pytest.mark.slow
 def test_simulated_device_has_the_result_of_the_cpu():
     simulated_device.call(check_on_device, timeout_s=550)
+
+
+def train_with_compiled_autograd(rank):
+    torch._dynamo.config.compiled_autograd = True
+    torch._dynamo.config.optimize_ddp = "python_reducer"
+
+    @torch.compile(backend="eager")
+    def backward(model):
+        loss_of(model, ROWS[rank::2]).backward()
+
+    def train(average):
+        model = ray_gossip.GossipDataParallel(build_model(), average=average)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for _ in range(4):
+            backward(model)
+            optimizer.step()
+        return model.peer.leave()
+
+    assert train("weights") == "averaged"
+    with pytest.raises(UserError, match=r"compiled autograd.*gossip\.average=weights"):
+        train("gradients")
+    distributed.destroy_process_group()
+
+
+@pytest.mark.slow
+def test_compiled_autograd_works_with_weights_and_is_refused_with_gradients():
+    assert None not in run_job(train_with_compiled_autograd)
+
+
+def train_with_builtin_hook(rank):
+    plain = nn.parallel.DistributedDataParallel(build_model())
+    model = ray_gossip.GossipDataParallel(build_model(), config=EXACT)
+    for each in (plain, model):
+        each._register_builtin_comm_hook(distributed.BuiltinCommHookType.FP16_COMPRESS)
+        loss_of(each, ROWS[rank::2]).backward()
+    assert model.peer.rounds == {"averaged": 1}
+    for own, expected in zip(model.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(own.grad, expected.grad, rtol=2e-3, atol=1e-4)
+    distributed.destroy_process_group()
+
+
+@pytest.mark.slow
+def test_builtin_communication_hook_gives_the_gradients_of_ddp():
+    assert None not in run_job(train_with_builtin_hook)
