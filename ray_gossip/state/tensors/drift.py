@@ -14,7 +14,13 @@ from torch.optim import Optimizer
 from ray_gossip.state.tensors.device import HostCopy
 from ray_gossip.state.tensors.model_state import HOW_TO_ADD, ModelState
 from ray_gossip.state.tensors.named_tensors import NamedTensor, iter_named_tensors
-from ray_gossip.state.tensors.tensor_memory import MemoryRegion, is_plain, iter_tensor_bytes, narrow_expanded_dims
+from ray_gossip.state.tensors.tensor_memory import (
+    MemoryRegion,
+    is_plain,
+    iter_tensor_bytes,
+    narrow_expanded_dims,
+    view_as_bytes,
+)
 
 _TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors
 _MIN_INTERVAL_S = 1.0
@@ -186,9 +192,7 @@ def summarize_tensor(tensor: Tensor) -> Tensor:
     values = narrow_expanded_dims(tensor.detach())
     if type(values) is not Tensor or not is_plain(values):
         return torch.tensor(list(_digest(values)), dtype=torch.uint8, device="cpu")
-    flat = values.resolve_conj().resolve_neg().reshape(-1)
-    is_dense = flat.stride() == (1,)  # `contiguous` would keep any stride of a single element
-    raw = (flat if is_dense else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+    raw = view_as_bytes(values)
     if values.numel() <= 4 * _ROW_WORDS:
         return raw
     raw = raw.clone() if raw.storage_offset() % 4 else raw  # an int32 must be aligned

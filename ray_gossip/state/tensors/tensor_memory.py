@@ -226,6 +226,13 @@ def tensor_to_bytes(tensor: Tensor) -> bytes:
     return b"".join(iter_tensor_bytes(tensor))
 
 
+def view_as_bytes(tensor: Tensor) -> Tensor:
+    """Returns the elements of a plain tensor in row-major order, as uint8 on its device. It copies only if it must."""
+    flat = tensor.resolve_conj().resolve_neg().reshape(-1)
+    is_dense = flat.stride() == (1,)  # `contiguous` would keep any stride of a single element
+    return (flat if is_dense else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+
+
 def iter_tensor_bytes(tensor: Tensor) -> Iterator[bytes]:
     """Yields the bytes of the elements in row-major order, or of the tensors that a sparse one or a wrapper holds.
 

@@ -7,6 +7,8 @@ differ from its own. These messages are notes, which may be lost, so the peer as
 from __future__ import annotations
 
 import hashlib
+import io
+import itertools
 import logging
 import math
 import threading
@@ -23,7 +25,13 @@ from ray_gossip.errors import UserError
 from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.state.tensors.drift import summarize_tensor
 from ray_gossip.state.tensors.shard import Concatenation
-from ray_gossip.state.tensors.tensor_memory import iter_tensor_bytes, narrow_expanded_dims, untracked
+from ray_gossip.state.tensors.tensor_memory import (
+    is_plain,
+    iter_tensor_bytes,
+    narrow_expanded_dims,
+    untracked,
+    view_as_bytes,
+)
 from ray_gossip.swarm.protocol.members import Count
 from ray_gossip.swarm.protocol.messages import MalformedMessageError, from_wire, to_wire
 from ray_gossip.system.log import suppress_and_log
@@ -37,6 +45,7 @@ _MAX_PARTS = 256  # further buffers share their digests, so that a request stays
 _PIECE_BYTES = 2**15
 _WINDOW = 16  # pieces for one request
 _POLL_S, _FIRST_RETRY_S, _MAX_RETRY_S = 0.05, 0.5, 4.0
+_MAX_JOINED_BYTES = 2**18  # of a buffer that leaves its device together with the others
 _MAX_KEPT = 64  # broadcasts between two rounds
 
 _Key = tuple[Count, Count]  # the next round, and the number of earlier broadcasts since the latest one
@@ -90,10 +99,9 @@ class BufferBroadcast:
         """Offers the current values. It copies only those that have changed."""
         groups, known = _split_into_parts(buffers), dict(self._latest_parts)
         digests = _digest_parts(groups)
-        self._latest_parts = [
-            _Part(digest, known.get(digest) or b"".join(piece for each in group for piece in iter_tensor_bytes(each)))
-            for digest, group in zip(digests, groups, strict=True)
-        ]
+        changed = {digest: group for digest, group in zip(digests, groups, strict=True) if digest not in known}
+        known |= zip(changed, _read_parts([*changed.values()], _view_bytes), strict=True)
+        self._latest_parts = [_Part(digest, known[digest]) for digest in digests]
 
         with self._arrival:
             key = self._take_key()
@@ -183,19 +191,25 @@ def _split_into_parts(buffers: Sequence[Tensor]) -> list[list[Tensor]]:
 
 
 def _digest_parts(groups: Sequence[Sequence[Tensor]]) -> list[bytes]:
-    """It waits for each device once."""
-    by_device = defaultdict[torch.device, list[tuple[int, Tensor]]](list)
-    for index, group in enumerate(groups):
-        for summary in map(summarize_tensor, group):
-            by_device[summary.device].append((index, summary))
+    return [*map(_hash, _read_parts(groups, summarize_tensor))]
 
-    summaries: list[list[bytes]] = [[] for _ in groups]
-    for found in by_device.values():
-        joined = torch.cat([summary for _, summary in found]).cpu().numpy()
-        for index, summary in found:
-            summaries[index].append(joined[: len(summary)].tobytes())
-            joined = joined[len(summary) :]
-    return [_hash(*each) for each in summaries]
+
+def _read_parts(groups: Sequence[Sequence[Tensor]], to_bytes: Callable[[Tensor], Tensor]) -> list[bytes]:
+    """Returns the joined bytes of each group. It waits for each device once."""
+    vectors = [[*map(to_bytes, group)] for group in groups]
+    by_device = defaultdict[torch.device, list[Tensor]](list)
+    for vector in itertools.chain.from_iterable(vectors):
+        by_device[vector.device].append(vector)
+
+    streams = {device: io.BytesIO(torch.cat(found).cpu().numpy().data) for device, found in by_device.items()}
+    return [b"".join(streams[each.device].read(len(each)) for each in group) for group in vectors]
+
+
+def _view_bytes(tensor: Tensor) -> Tensor:
+    """Returns uint8. A large tensor is worth copies of its own, which need no memory on its device."""
+    if type(tensor) is Tensor and is_plain(tensor) and tensor.nbytes <= _MAX_JOINED_BYTES:
+        return view_as_bytes(tensor)
+    return torch.from_numpy(np.frombuffer(bytearray().join(iter_tensor_bytes(tensor)), np.uint8))
 
 
 def _hash(*contents: bytes) -> bytes:
