@@ -49,9 +49,9 @@ class LonePeer:
         self.notices: list[Notice] = []
         self.codec = Codec(options.gossip, BlockLayout.from_shape(StateShape.from_model_state(averaged)))
         network: Any = SimpleNamespace(memory=self.memory, notices=self.notices, view=SimpleNamespace(present=()))
-        self._exchange = StateExchange(options, network, self.codec)
-        self._exchange.attach(self.state)
-        self._exchange.start(is_shared=True)
+        self.exchange = StateExchange(options, network, self.codec)
+        self.exchange.attach(self.state)
+        self.exchange.start(is_shared=True)
         self._is_sampled = is_sampled
         self._round = 0
 
@@ -61,10 +61,10 @@ class LonePeer:
             has_second_moments=self.state.optimizer_steps.has_second_moments(self.state.parameters),
             is_sampled=self._is_sampled,
         )
-        return self._exchange.encode(self._round, conditions)
+        return self.exchange.encode(self._round, conditions)
 
     def apply(self) -> None:
-        self._exchange.apply(RoundResult(round=self._round, outcome="averaged", plan=self.codec.planner.plan))
+        self.exchange.apply(RoundResult(round=self._round, outcome="averaged", plan=self.codec.planner.plan))
         self._round += 1
 
     def run_round(self) -> None:

@@ -26,7 +26,7 @@ import ray
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.driver.cluster import live_nodes, on_node
 from ray_gossip.driver.lease import source_digest
-from ray_gossip.driver.resources import LIST_GPUS_TIMEOUT_S, Node, list_gpus, num_peers_that_fit, peer_bundle
+from ray_gossip.driver.resources import LIST_GPUS_TIMEOUT_S, Gpu, Node, list_gpus, num_peers_that_fit, peer_bundle
 from ray_gossip.errors import ConfigError, SwarmError, error_message_as_one_line, first_line, last_traceback_line
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
@@ -120,7 +120,7 @@ class NodeFacts:
     most_open_files: int
     num_gpus: int | None  # that torch can use; None if the run needs none on this node
     mistakes: Sequence[str]  # the result of the `check` of `examine_nodes`
-    gpus_without_bfloat16: Sequence[str] = ()  # their names
+    gpus_without_bfloat16: Sequence[Gpu] = ()
     interfaces: Sequence[Interface] = ()
 
 
@@ -247,7 +247,7 @@ class _NodeProbe:
             most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
             num_gpus=None if gpus is None else len(gpus),
             mistakes=check(config),
-            gpus_without_bfloat16=[gpu.name for gpu in gpus or () if not gpu.has_bfloat16],
+            gpus_without_bfloat16=[gpu for gpu in gpus or () if not gpu.has_bfloat16],
             interfaces=list_interfaces(),
         )
 

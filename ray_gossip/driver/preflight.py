@@ -16,7 +16,7 @@ from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.config.own_groups import label_components
-from ray_gossip.driver.resources import check_swarm_fits, list_gpus, local_machine_resources
+from ray_gossip.driver.resources import Gpu, check_swarm_fits, list_gpus, local_machine_resources
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames
 from ray_gossip.driver.user_code_checks import (
     check_functions_in_source,
@@ -184,14 +184,14 @@ def check_configs(
     if address is None and (in_bfloat16 := [*filter(_needs_bfloat16, configs)]):
         gpus = list_gpus()
         if not any(gpu.has_bfloat16 for gpu in gpus):
-            yield from check_gpus_support_bfloat16("here", in_bfloat16[0], [gpu.name for gpu in gpus])
+            yield from check_gpus_support_bfloat16("here", in_bfloat16[0], gpus)
 
 
-def check_gpus_support_bfloat16(where: str, config: Config, gpus_without_bfloat16: Sequence[str]) -> Iterator[Finding]:
-    """Checks that peers can be placed on the GPUs with these names."""
+def check_gpus_support_bfloat16(where: str, config: Config, gpus_without_bfloat16: Sequence[Gpu]) -> Iterator[Finding]:
+    """Checks that peers can be placed on these GPUs."""
     if _needs_bfloat16(config) and gpus_without_bfloat16:
-        problem = f"train.precision=bf16, but {gpus_without_bfloat16[0]} has no bfloat16"
-        fix = "use fp16"
+        name, _, fix = gpus_without_bfloat16[0]
+        problem = f"train.precision=bf16, but {name} has no bfloat16"
         yield Finding(where, problem, fix, error=ConfigError(f"{problem}: {fix}"))
 
 

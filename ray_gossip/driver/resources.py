@@ -28,15 +28,18 @@ _LIST_GPUS = """
 import json, sys
 sys.path[:] = json.loads(sys.argv[1])
 import torch
-from ray_gossip.state.tensors.device import describe_device, standalone_device, gpu_count, supports_bfloat16
+from ray_gossip.state.tensors.device import advise_without_bfloat16, describe_device, supports_bfloat16
+from ray_gossip.state.tensors.device import gpu_count, standalone_device
 gpus = [torch.device(standalone_device().type, index) for index in range(gpu_count())]
-print("\\n" + json.dumps([[describe_device(gpu), supports_bfloat16(gpu)] for gpu in gpus]))
+found = [[describe_device(gpu), supports_bfloat16(gpu), advise_without_bfloat16(gpu)] for gpu in gpus]
+print("\\n" + json.dumps(found))
 """
 
 
 class Gpu(NamedTuple):
     name: str  # the device and its model, such as Tesla T4
     has_bfloat16: bool
+    advice: str = "use fp16"  # if it has none
 
 
 def peer_bundle(config: SwarmConfig) -> dict[str, float]:

@@ -19,9 +19,13 @@ from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
+from ray_gossip.state.tensors.device import advise_without_bfloat16
 from ray_gossip.state.tensors.host_link import MemoryCheck
 from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
+from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.gradients.buffers import BufferBroadcast
 from tests import simulated_device
 from tests.swarm.test_sharded import fsdp, pretend_machines
 from tests.swarm.test_simulated_device import keep_fork_server
@@ -406,3 +410,63 @@ def check_resized_crops():
 
 def test_tiny_imagenet_is_cropped_on_the_device_and_no_batch_waits(on_cuda):
     on_cuda(check_resized_crops)
+
+
+def count_waits_of_leader():
+    buffers = [torch.zeros(size, device="cuda") for size in range(1, 162)]
+    before = cuda_runtime.read_counts()
+    BufferBroadcast(lambda *_: None).publish(buffers, [])
+    return cuda_runtime.read_counts().since(before).waits
+
+
+def test_leader_reads_all_its_buffers_at_once(on_cuda):
+    assert on_cuda(count_waits_of_leader) == 2  # for their digests, and for their values
+
+
+def check_solver_fails():
+    def fail(*_):
+        raise RuntimeError("cusolver error: CUSOLVER_STATUS_INTERNAL_ERROR")
+
+    model = make_model().cuda()
+    peer, factorize = LonePeer(model, torch.optim.SGD(model.parameters(), 0.1), rank=4), torch.linalg.cholesky_ex
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.linalg, "cholesky_ex", lambda grams: fail() if grams.is_cuda else factorize(grams))
+        peer.run_round()
+        peer.run_round()
+    assert peer.codec.planner.references[0].round == 1
+    (notice,) = peer.notices
+    assert "cuda:0 has failed in a round: cusolver error" in notice.text
+
+
+def test_rounds_move_to_the_cpu_after_any_error_of_the_device(on_cuda):
+    on_cuda(check_solver_fails)
+
+
+def check_joiner_replays_on_its_device():
+    model = make_model().cuda()
+    peer = LonePeer(model, torch.optim.SGD(model.parameters(), 0.1), rank=4)
+    reference, plan = peer.codec.planner.references[0], peer.codec.planner.choose(0, RoundConditions())
+    result = RoundResult(round=0, outcome="averaged", is_fetched=True, plan=plan._replace(reference_id=7))
+
+    peer.exchange.apply_missed([MissedRound(0, reference.id, result, offset=0)])
+    assert (reference.id, reference.values.is_cuda) == (7, True)
+    peer.exchange.leave_device()
+    assert reference.values.is_cpu, "its first step may need that memory"
+    peer.run_round()
+    assert (reference.values.is_cuda, peer.notices) == (True, [])
+
+
+def test_joiner_replays_means_on_its_device_before_its_first_round(on_cuda):
+    on_cuda(check_joiner_replays_on_its_device)
+
+
+def advise_gpu(capability):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
+        patch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_90a", "sm_120", "compute_120"])
+        return advise_without_bfloat16(torch.device("cuda"))
+
+
+def test_gpu_for_which_torch_has_no_kernels_needs_another_build(on_cuda):
+    assert on_cuda(advise_gpu, (7, 5)) == "use fp16"
+    assert "has no kernels for it" in on_cuda(advise_gpu, (7, 0))

@@ -22,7 +22,7 @@ from ray_gossip.state.optimizers.known_optimizers import Options, StepRule
 from ray_gossip.state.optimizers.optimizer_group import OptimizerGroup
 from ray_gossip.state.optimizers.update_sampler import UpdateSampler
 from ray_gossip.state.ranks.rank_group import RankGroup
-from ray_gossip.state.tensors.device import is_capturing_graph, tensor_buckets_for_transfer
+from ray_gossip.state.tensors.device import is_capturing_graph, profiled, tensor_buckets_for_transfer
 from ray_gossip.state.tensors.flat_tensors import FlatTensors
 from ray_gossip.state.tensors.host_link import OutOfMemoryError
 from ray_gossip.state.tensors.model_state import ModelState
@@ -86,6 +86,7 @@ class StepGain:
         self._copies.clear()  # of a step that has raised
         self._num_steps.clear()
 
+    @profiled("gain")
     @torch.no_grad()
     def begin_step(
         self, optimizer: Optimizer, groups: Sequence[OptimizerGroup], *, is_inherited: bool, has_gradients: bool = True
@@ -136,6 +137,7 @@ class StepGain:
         if copies := self._copies.get(id(optimizer)):
             copies[:] = [each for each in copies if each.parameter.grad is not None]
 
+    @profiled("gain")
     @torch.no_grad()
     def end_step(self, optimizer: Optimizer) -> None:
         """Samples the update if that is due, and lengthens it."""

@@ -5,13 +5,14 @@ It asks torch for the accelerator's module, so CUDA, ROCm, XPU and backends outs
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor, distributed, nn
@@ -20,6 +21,8 @@ from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, ResourceError, SwarmError
 
 CPU = torch.device("cpu")
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def _accelerator() -> Any:
@@ -99,10 +102,39 @@ def supports_bfloat16(device: torch.device) -> bool:
     return is_supported is None or bool(is_supported())
 
 
+def advise_without_bfloat16(device: torch.device) -> str:
+    """Returns what to do instead. A build of torch may have no kernels at all for so old a GPU."""
+    if device.type == "cuda" and (built_for := [each for each in torch.cuda.get_arch_list() if each.startswith("sm_")]):
+        major, minor = torch.cuda.get_device_capability(device)
+        if 10 * major + minor < min(int(each[3:].rstrip("af")) for each in built_for):
+            return f"torch {torch.__version__} has no kernels for it at all: install one for CUDA 12.6, and use fp16"
+    return "use fp16"
+
+
 def check_precision(config: Config, device: torch.device) -> None:
     """Raises ConfigError if the device lacks `train.precision`."""
     if config.train.precision == "bf16" and not supports_bfloat16(device):
-        raise ConfigError(f"train.precision=bf16, but {describe_device(device)} has no bfloat16: use fp16")
+        problem = f"train.precision=bf16, but {describe_device(device)} has no bfloat16"
+        raise ConfigError(f"{problem}: {advise_without_bfloat16(device)}")
+
+
+def profiled(phase: str) -> Callable[[_Function], _Function]:
+    """Shows a function as the range `ray_gossip::<phase>` in torch's profiler, and under `emit_nvtx`.
+
+    It opens no range while no profiler runs, because that would take microseconds.
+    """
+
+    def decorate(function: _Function) -> _Function:
+        @functools.wraps(function)
+        def call(*arguments: Any, **options: Any) -> Any:
+            if not torch.autograd._profiler_enabled():  # type: ignore[attr-defined]
+                return function(*arguments, **options)
+            with torch.profiler.record_function(f"ray_gossip::{phase}"):
+                return function(*arguments, **options)
+
+        return cast(_Function, call)
+
+    return decorate
 
 
 def without_cpu_autocast() -> AbstractContextManager[Any]:

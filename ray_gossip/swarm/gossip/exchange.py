@@ -18,8 +18,8 @@ from ray_gossip.config import Config, GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.sharded_state import ShardedState
-from ray_gossip.state.tensors.device import CPU
-from ray_gossip.state.tensors.host_link import DeviceLink
+from ray_gossip.state.tensors.device import CPU, profiled
+from ray_gossip.state.tensors.host_link import DeviceLink, HostLink
 from ray_gossip.state.tensors.tensor_memory import local_tensor
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
@@ -165,13 +165,23 @@ class RankExchange(Exchange):
     def _apply_missed(self, rounds: Sequence[MissedRound]) -> None:
         for missed in rounds:
             self._codec.apply_missed_round(missed, self._link_memory.missed_answers)
+        if any(each.result.is_fetched for each in rounds):  # further answers may overwrite these before the next step
+            self._link.mark_queued_work()()
 
     @_in_all_ranks
-    def _move_to_device(self, num_peers: int) -> str:
+    def _move_all_ranks(self, num_peers: int) -> str:
         """Moves the arithmetic to the state's device. Returns why a rank computes on the CPU instead, if one does."""
         self._swarm_size = num_peers
         ranks, why = self._ranks, self._try_device()
         return why if ranks.size == 1 else max(ranks.broadcast_value_from_rank(rank, why) for rank in range(ranks.size))
+
+    @_in_all_ranks
+    def leave_device(self) -> None:
+        """Gives the device back to training, whose first step has yet to show how much memory is left."""
+        if isinstance(self._link, DeviceLink):
+            self._use_link(HostLink())
+            self._state.keep_copies_on_host(False)
+        self._device = None
 
     def _require_memory(self, device: torch.device) -> None:
         shard_bytes = 4 * self._codec.rows.shard.size
@@ -204,18 +214,14 @@ class StateExchange(RankExchange):
         """Starts averaging from the snapshot; see `Codec.start`."""
         self._start(count_references(self._gossip, self._count_peers()), is_shared)
 
+    @profiled("encode")
     def encode(self, round: int, conditions: RoundConditions) -> Callable[[], None] | None:
         """Plans a round, and writes its message to shared memory.
 
         Returns:
             A function, for any thread, that waits until the device has written the message. None if it is complete.
         """
-
-        def choose_and_encode() -> None:
-            self._choose_device_if_due(self._prepare_device)
-            self._encode(round, conditions)
-
-        if not self._run_or_fall_back(choose_and_encode, may_fall_back=self._is_only_rank):
+        if not self._compute(lambda: self._encode(round, conditions), begins_round=True):
             self._encode(round, conditions)
         if not isinstance(self._link, DeviceLink):
             return None
@@ -226,10 +232,12 @@ class StateExchange(RankExchange):
             )
         return self._link.mark_queued_work()
 
+    @profiled("apply")
     def apply(self, result: RoundResult) -> None:
         """Ends the round in flight, which changes the state if it has averaged."""
-        self._apply_or_fall_back(self._apply, result)
+        self._apply_or_fall_back(self._apply, result, may_move=False)
 
+    @profiled("catch_up")
     def apply_missed(self, rounds: Sequence[MissedRound]) -> None:
         """Brings the references up to date."""
         if self._sharded is None or all(
@@ -258,22 +266,22 @@ class StateExchange(RankExchange):
         """See `Codec.take_latest_mean`."""
         self._apply_or_fall_back(self._take_latest_mean, axis)
 
-    def _apply_or_fall_back(self, apply: Callable[..., None], *arguments: Any) -> None:
+    def _apply_or_fall_back(self, apply: Callable[..., None], *arguments: Any, may_move: bool = True) -> None:
         common = self._codec.planner.references.get(COMMON)
-        if not self._run_or_fall_back(lambda: apply(*arguments), may_fall_back=self._is_only_rank):
+        if not self._compute(lambda: apply(*arguments), may_move=may_move):
             # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
             self._codec.planner.references = {} if common is None else {COMMON: common}
 
     @property
-    def _is_only_rank(self) -> bool:
+    def _may_fall_back(self) -> bool:
         """Other ranks would wait in a collective of the work that has failed."""
         return not isinstance(self._state, LoopState) or self._state.ranks.size == 1
 
     def _count_peers(self) -> int:
         return max(self._num_peers, len(self._network.view.present))
 
-    def _prepare_device(self) -> str:
-        why = self._move_to_device(self._count_peers())
+    def _move_to_device(self) -> str:
+        why = self._move_all_ranks(self._count_peers())
         if not isinstance(self._link, DeviceLink):
             num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.rows.shard.size, num_peers=self._count_peers())
             num_bytes += self._gain_bytes()

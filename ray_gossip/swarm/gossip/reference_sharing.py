@@ -109,6 +109,7 @@ class ReferenceSharing:
                 is_current = network.wait(network.call(Commands.has_caught_up))
                 self.apply_missed(network.wait(network.call(Commands.take_missed_rounds, is_ready=False)))
         self.take_missed_mean(local_step, is_outdated=True)
+        self._exchange.leave_device()
 
     def apply_missed(self, missed: Sequence[MissedRound]) -> None:
         if not missed:

@@ -22,6 +22,7 @@ from ray_gossip.events.causes import Code, cause_codes, describe_causes
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.gradient_bits import GradientBits
 from ray_gossip.state.gradients import GradientKind
+from ray_gossip.state.tensors.device import profiled
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.gossip.round_log import RoundLog
@@ -205,6 +206,7 @@ class GradientEngine(PeerEngine):
             positions=positions,
         )
 
+    @profiled("wait")
     def _wait_for_result(self, local_step: int) -> RoundResult:
         """Gives the model to peers that are behind meanwhile. An all-reduce has its own deadline."""
         pending, signals, waited_s = self.network.pending_round, self.network.signals, 0.0
@@ -365,6 +367,7 @@ class GradientEngine(PeerEngine):
             "the same learning rate, and skip the same steps",
         )
 
+    @profiled("catch_up")
     def _take_model(self, donors: Sequence[str], local_step: int) -> int | FailedDownload:
         """Returns the local step of the model that this peer has taken over."""
         answer = self.joiner.download(donors, axis=0)

@@ -7,6 +7,7 @@ import torch
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.gradients import GradientKind
+from ray_gossip.state.tensors.device import profiled
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.gradient_codec import GradientCodec
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -29,20 +30,23 @@ class GradientExchange(Exchange):
         self.codec = GradientCodec(state.gradients, self.layout)
         self._num_first_rounds = 0
 
+    @profiled("encode")
     def encode(self, format: MessageFormat) -> None:
         """Writes the message to shared memory, and waits until the device has done that."""
-        if self._state.optimizer_steps.optimizers or self._num_first_rounds == _MAX_FIRST_ROUNDS:
-            self._run_or_fall_back(lambda: self._choose_device_if_due(self._try_device))
-        else:
-            self._num_first_rounds += 1
+        may_move = bool(self._state.optimizer_steps.optimizers) or self._num_first_rounds == _MAX_FIRST_ROUNDS
+        self._num_first_rounds += not may_move
 
-        if not self._run_or_fall_back(lambda: self.codec.encode(format, self._link_memory.message)):
-            self.codec.encode(format, self._memory.message)
+        def encode() -> None:
+            self.codec.encode(format, self._link_memory.message)
+
+        if not self._compute(encode, begins_round=True, may_move=may_move):
+            encode()
         self._link.mark_queued_work()()
 
+    @profiled("apply")
     def decode(self, agreed: MessageFormat) -> list[GradientKind]:
         """Returns what each gradient is now."""
-        if not self._run_or_fall_back(lambda: self.codec.decode(agreed, self._link_memory.answer)):
+        if not self._compute(lambda: self.codec.decode(agreed, self._link_memory.answer), may_move=False):
             self.codec.decode(agreed, self._memory.answer)
         return self._state.gradients.kinds_in(self.layout.message(self._memory.answer, agreed).others)
 

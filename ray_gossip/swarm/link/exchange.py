@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import torch
 
+from ray_gossip.errors import error_message_as_one_line
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
@@ -42,18 +43,39 @@ class Exchange(ABC):
     def _move_codec(self) -> None:
         """Makes the codec use the current link."""
 
-    def _choose_device_if_due(self, move: Callable[[], str]) -> None:
-        """Call it for each round, once local steps have shown how much memory training needs.
+    def _move_to_device(self) -> str:
+        """Runs `_try_device` in all ranks that compute."""
+        return self._try_device()
+
+    @property
+    def _may_fall_back(self) -> bool:
+        return True
+
+    def _compute(self, work: Callable[[], object], *, begins_round: bool = False, may_move: bool = True) -> bool:
+        """Runs arithmetic on the model. Returns False if the device has failed, after which all runs on the CPU.
 
         Args:
-            move: runs `_try_device` in all ranks that compute.
+            may_move: it first chooses the device, if that is due. That needs local steps, which show how much memory
+                training takes.
         """
-        self._num_rounds += 1
+        try:
+            if may_move:
+                self._num_rounds += begins_round
+                self._choose_device_if_due()
+            work()
+        except RuntimeError as error:  # out of memory, an error of a library such as cuSOLVER, or a missing kernel
+            if not self._may_fall_back or not isinstance(self._link, DeviceLink):
+                raise
+            self._fall_back(self._link, error)
+            return False
+        return True
+
+    def _choose_device_if_due(self) -> None:
         if self._state.device == self._device and self._num_rounds != self._recheck_at:
             return
 
         self._device = self._state.device
-        why = move()
+        why = self._move_to_device()
         if bool(why) != (self._recheck_at is not None):
             self._notifier.say("round_device", _ON_CPU + why if why else f"its rounds now compute on {self._device}")
         self._recheck_at = 2 * self._num_rounds + _RECHECK_ROUNDS if why else None
@@ -69,20 +91,16 @@ class Exchange(ABC):
                 return str(error)
         return ""
 
-    def _run_or_fall_back(self, work: Callable[[], object], *, may_fall_back: bool = True) -> bool:
-        """Returns False if the device has run out of memory during the work. Rounds then compute on the CPU."""
-        try:
-            work()
-        except OutOfMemoryError as error:
-            if not may_fall_back or not isinstance(self._link, DeviceLink):
-                raise
-            traceback.clear_frames(error.__traceback__)  # they hold the round's tensors
-            self._link.wait_for_queued_work()  # or a late copy could overwrite the next message
-            self._use_link(HostLink())
-            self._recheck_at = None
-            self._notifier.say("round_device", f"{_ON_CPU}{self._device} ran out of memory in a round")
-            return False
-        return True
+    def _fall_back(self, link: DeviceLink, error: RuntimeError) -> None:
+        traceback.clear_frames(error.__traceback__)  # they hold the round's tensors
+        link.wait_for_queued_work()  # or a late copy could overwrite the next message. It raises if CUDA is broken
+        self._use_link(HostLink())
+        self._recheck_at = None
+
+        why = "ran out of memory in a round"
+        if not isinstance(error, OutOfMemoryError):
+            why = f"has failed in a round: {error_message_as_one_line(error)}"
+        self._notifier.say("round_device", f"{_ON_CPU}{self._device} {why}")
 
     def _open_link(self, device: torch.device) -> DeviceLink:
         self._require_memory(device)

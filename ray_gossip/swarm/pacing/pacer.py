@@ -27,6 +27,7 @@ from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
+from ray_gossip.state.tensors.device import profiled
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.link.network_client import NetworkClient
@@ -419,6 +420,7 @@ class Pacer:
             self._block(deadline.reason, min(poll_s, deadline.seconds - waited_s), local_step)
             waited_s += timer.lap_s()
 
+    @profiled("wait")
     def _block(self, reason: WaitReason, seconds: float, local_step: int) -> None:
         """Blocks for so long, or until the round in flight or the listener's round has ended."""
         network, pending = self._network, self._network.pending_round

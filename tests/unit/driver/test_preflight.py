@@ -20,6 +20,7 @@ from ray_gossip.driver.preflight import (
     check_standalone_peer,
     raise_first_fatal_finding,
 )
+from ray_gossip.driver.resources import Gpu
 from ray_gossip.driver.resume import PYTHON
 from ray_gossip.errors import ConfigError, DataError, ResourceError
 from ray_gossip.system.addresses import Interface
@@ -168,7 +169,7 @@ def test_each_node_problem_yields_one_finding_with_fix(examined, problem, is_fat
 
 
 def test_doctor_reports_nodes_without_bfloat16_support():
-    old = node(gpus_without_bfloat16=["cuda:0 (Tesla T4)"])
+    old = node(gpus_without_bfloat16=[Gpu("cuda:0 (Tesla T4)", has_bfloat16=False)])
     nodes = {"old": old, "new": replace(node(), resources={**RESOURCES, "accelerator_type:A100": 1.0})}
     overrides = ["swarm.gpus_per_peer=1", "train.precision=bf16"]
     (finding,) = check_nodes(load(None, overrides), nodes)
