@@ -177,6 +177,10 @@ class LagTracker:
     def record_missed_round(self, result: RoundResult) -> None:
         self._next_round = result.round + 1
         if (agreed := result.plan) is not None:
+            # After rounds without a mean, the share that this peer has taken lacks the others' training in that time.
+            max_leap = max(_MAX_LAG_STEPS, _MAX_LAG_ROUNDS * self._interval_steps)
+            if self.is_taking_mean and not result.is_fetched and self._best.lag_behind(agreed.worth) > max_leap:
+                self._taken_share = 0.0
             self._best = self._best if agreed.worth.lag_behind(self._best) > 0 else agreed.worth
             self._has_stripes = agreed.format.is_striped
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)

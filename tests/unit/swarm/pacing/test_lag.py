@@ -187,3 +187,13 @@ def test_steps_during_a_wait_for_the_group_count_once():
     )  # 40 steps later
     tracker.record_round(result, local_step=100, interval_steps=1, waiting_steps=40)
     assert tracker.age(141) == 141
+
+
+@pytest.mark.parametrize(("leap", "counts"), [(20, True), (90, False)])
+def test_second_reference_suffices_unless_the_others_have_trained_long_without_a_mean(leap, counts):
+    """One round of low rank brings little of that training into the reference. Seed 8019 of the search lost it."""
+    tracker = new_tracker()
+    for age in (200, 200 + leap):
+        record(tracker, is_behind=True, age=age, layout=LOW_RANK, share=0.03)
+        tracker.record_taken_reference(Worth(age=age), 100)
+    assert tracker.is_taking_mean != counts
