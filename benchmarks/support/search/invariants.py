@@ -232,9 +232,11 @@ def _first_end_s(run: Run) -> float:
 def _is_end_disturbed(run: Run) -> bool:
     """Returns whether peers may have ended without knowing of each other.
 
-    A machine that is off looks like a cut, and a death near a cut looks like an end beyond it.
+    A machine that is off looks like a cut, and a death near a cut looks like an end beyond it. A joining peer
+    notices a death only after its download.
     """
-    since_s = _first_end_s(run) - 160.0
+    downloads_s = [each.joined_s - each.started_s for each in _survivors(run) if not each.is_founder]
+    since_s = _first_end_s(run) - 160.0 - max(downloads_s, default=0.0)
     is_unclear = any(each.machine.is_off for each in run.peers) or _disturbances(run, _SEPARATING, since_s)
     if is_unclear and _disturbances(run, _DEATHS, since_s):
         return True
