@@ -522,7 +522,9 @@ class Pacer:
             self._is_idle = self._may_idle(result)
             timer.record_slow_work(result.round, result.plan.pace.slow_work_s if result.plan else 0.0)
             timer.update_auto_interval(has_averaged=not self._is_idle)
-        timer.end_round(interval_multiplier=result.interval_multiplier, causes=result.causes)
+        timer.end_round(
+            interval_multiplier=result.interval_multiplier, causes=result.causes, is_one_group=result.num_axes == 1
+        )
         self.equal_steps.end_round(result, began_at=round.local_step)
 
         # Later rounds.

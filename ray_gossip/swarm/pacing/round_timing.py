@@ -40,6 +40,7 @@ class RoundTimer:
         self.next_round = 0
         self._came_late = False  # to the latest round
         self._has_groupmate_ahead = False  # that round lacked a member which was at a later one
+        self._is_behind_swarm = False  # the same, if all peers are one group
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core
@@ -117,7 +118,7 @@ class RoundTimer:
         elif is_awaited and called <= self.next_round + _USUAL_LAG:
             keeps_order = True
         else:
-            keeps_order = is_near and self._is_quantized and not self._came_late
+            keeps_order = is_near and self._is_quantized and not (self._came_late or self._is_behind_swarm)
         round = self.next_round if keeps_order else max(self.next_round, called)
         self._last_round_position = position
         self.next_round = round + 1
@@ -126,13 +127,15 @@ class RoundTimer:
     def skip_past(self, round: int) -> None:
         """Goes on after a round in which the network process has listened."""
         self.next_round = max(self.next_round, round + 1)
-        self._came_late = False
+        self._came_late = self._is_behind_swarm = False
 
-    def end_round(self, *, interval_multiplier: int, causes: Causes = ()) -> None:
-        """Records the end of a round, and why it did not average."""
+    def end_round(self, *, interval_multiplier: int, causes: Causes = (), is_one_group: bool = False) -> None:
+        """Records the end of a round, and why it has lacked members."""
         codes = cause_codes(causes)
         self._came_late = Code.CAME_LATE in codes
         self._has_groupmate_ahead = Code.AHEAD in codes
+        # Peers that wake together would otherwise repeat all missed rounds as a swarm of their own.
+        self._is_behind_swarm = self._has_groupmate_ahead and is_one_group
         if self._came_late:
             self.follow_calls()
         self.interval_multiplier = interval_multiplier

@@ -212,3 +212,12 @@ def test_interval_in_seconds_has_a_warmup_and_follows_consensus_control():
     timer.record_step_duration(0.5)
     timer.interval_multiplier = 2
     assert (timer.next_round, timer.due_at, timer.interval_s, timer.interval_steps) == (0, 1004, 4, 8)
+
+
+@pytest.mark.parametrize(("is_one_group", "round"), [(True, 7), (False, 1)])
+def test_peers_that_have_met_behind_the_rest_of_their_swarm_go_to_its_round(is_one_group, round):
+    """In seed 759 of the search, seven sleepers repeated six rounds by themselves, while four peers waited."""
+    timer = RoundTimer(GossipConfig(), position=0.0)
+    assert timer.begin_round(1.0, called=7) == 0
+    timer.end_round(interval_multiplier=1, causes=(Cause(Code.AHEAD, peer_index=1),), is_one_group=is_one_group)
+    assert timer.begin_round(2.0, called=7) == round
