@@ -40,7 +40,7 @@ class RoundTimer:
         self.next_round = 0
         self._came_late = False  # to the latest round
         self._has_groupmate_ahead = False  # that round lacked a member which was at a later one
-        self._is_behind_swarm = False  # the same, if all peers are one group
+        self._is_one_group = False  # all peers were, in that round
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core
@@ -117,8 +117,10 @@ class RoundTimer:
             keeps_order = is_near or not self._has_groupmate_ahead
         elif is_awaited and called <= self.next_round + _USUAL_LAG:
             keeps_order = True
+        elif self._is_one_group and (self._has_groupmate_ahead or called > self.next_round + _USUAL_LAG):
+            keeps_order = False  # or peers that wake together would repeat the missed rounds as a swarm of their own
         else:
-            keeps_order = is_near and self._is_quantized and not (self._came_late or self._is_behind_swarm)
+            keeps_order = is_near and self._is_quantized and not self._came_late
         round = self.next_round if keeps_order else max(self.next_round, called)
         self._last_round_position = position
         self.next_round = round + 1
@@ -127,15 +129,14 @@ class RoundTimer:
     def skip_past(self, round: int) -> None:
         """Goes on after a round in which the network process has listened."""
         self.next_round = max(self.next_round, round + 1)
-        self._came_late = self._is_behind_swarm = False
+        self._came_late = False
 
     def end_round(self, *, interval_multiplier: int, causes: Causes = (), is_one_group: bool = False) -> None:
         """Records the end of a round, and why it has lacked members."""
         codes = cause_codes(causes)
         self._came_late = Code.CAME_LATE in codes
         self._has_groupmate_ahead = Code.AHEAD in codes
-        # Peers that wake together would otherwise repeat all missed rounds as a swarm of their own.
-        self._is_behind_swarm = self._has_groupmate_ahead and is_one_group
+        self._is_one_group = is_one_group
         if self._came_late:
             self.follow_calls()
         self.interval_multiplier = interval_multiplier

@@ -221,3 +221,11 @@ def test_peers_that_have_met_behind_the_rest_of_their_swarm_go_to_its_round(is_o
     assert timer.begin_round(1.0, called=7) == 0
     timer.end_round(interval_multiplier=1, causes=(Cause(Code.AHEAD, peer_index=1),), is_one_group=is_one_group)
     assert timer.begin_round(2.0, called=7) == round
+
+
+@pytest.mark.parametrize(("is_one_group", "called", "round"), [(True, 3, 1), (True, 6, 6), (False, 6, 1)])
+def test_peer_that_wakes_far_behind_its_only_group_does_not_begin_a_missed_round(is_one_group, called, round):
+    timer = RoundTimer(GossipConfig(), position=0.0)
+    timer.begin_round(1.0, called=0)
+    timer.end_round(interval_multiplier=1, is_one_group=is_one_group)
+    assert timer.begin_round(2.0, called=called) == round
