@@ -112,8 +112,15 @@ audit: setup ## check the pinned packages for known vulnerabilities, if the pack
 		echo "audit: skipped, because this package index does not list vulnerabilities"; \
 	fi
 
-search: $(READY) ## run drawn swarms with faults in the simulation: make search SEEDS=1-1000, or SEEDS=17 for one
-	$(BIN)/python benchmarks/search.py $(or $(SEEDS),1-100) $(ARGS)
+search: $(if $(SEEDS),$(READY),setup) ## look for faults with new seeds; SEEDS=1-1000 or SEEDS=17 runs only these swarms in the simulation
+ifdef SEEDS
+	$(BIN)/python benchmarks/search.py $(SEEDS) $(ARGS)
+else
+	@first=$$(shuf -i 100000-9999999 -n 1); status=0; set -x; \
+	$(BIN)/python benchmarks/search.py $$first-$$((first + 299)) $(ARGS) || status=1; \
+	$(BIN)/python -m pytest -m search --seeds $$first-$$((first + 9)) --dist loadscope -n 2 || status=1; \
+	exit $$status
+endif
 
 bench: setup ## compare the loss with DDP's for nine kinds of work, in about half an hour
 	$(BIN)/python benchmarks/breadth.py $(ARGS)

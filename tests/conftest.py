@@ -45,6 +45,19 @@ os.environ.update(MLFLOW_DISABLE_TELEMETRY="true", MLFLOW_MODEL_CATALOG_URI="", 
 os.environ.update(WANDB_MODE="offline", WANDB_ERROR_REPORTING="false")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--seeds", metavar="FIRST-LAST", help="run the tests that are marked `search` with these seeds")
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Gives a search its seeds. More fixed ones would explore nothing new, so `make search` draws some."""
+    if (search := metafunc.definition.get_closest_marker("search")) is None:
+        return
+
+    first, _, last = (metafunc.config.getoption("seeds") or "").partition("-")
+    metafunc.parametrize("seed", range(int(first), int(last or first) + 1) if first else search.args or (0, 1))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Keeps the garbage collector from searching the millions of objects that torch and Ray create at import."""

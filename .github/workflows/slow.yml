@@ -20,6 +20,18 @@ jobs:
       - uses: actions/checkout@v4
       - run: make ${{ matrix.tier }} WHICH=slow WORKERS=2
 
+  search:
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+      - run: make search
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: search-logs
+          path: build/search/
+
   # These tests need root for their namespaces, so the job above skips them.
   slurm:
     runs-on: ubuntu-latest

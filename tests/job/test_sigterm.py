@@ -85,7 +85,7 @@ def test_peers_save_while_driver_and_ray_do_not_answer(tmp_path: Path) -> None:
     assert list_manifests(place) == [merged]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.search
 def test_run_resumes_after_each_of_five_kills_at_drawn_moments_after_sigterm(tmp_path: Path, seed: int) -> None:
     draws = random.Random(seed)
     delays_s = [0.01 * 100 ** draws.random() for _ in range(5)]  # before, during and after the saves

@@ -156,7 +156,7 @@ def test_script_with_pauses_slow_rank_and_skipped_steps_has_loss_of_ddp():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.search
 def test_script_with_drawn_habits_has_loss_of_ddp(seed):
     assert_loss_of_ddp(draw_habits(seed))
 
@@ -181,7 +181,7 @@ def weights_after_20_steps(rank, wrapper, habits):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.search
 def test_script_with_drawn_habits_and_averaged_gradients_has_weights_of_ddp(seed):
     habits = draw_habits(seed)
     wrapper = partial(GossipDataParallel, average="gradients", config={"gossip": {"compression": "none"}})
@@ -297,16 +297,9 @@ def compare_calls(rank, seeds):
         model.peer.leave()
 
 
-@pytest.mark.parametrize(
-    ("seeds", "machines"),
-    [
-        (range(4), (2,)),
-        *(
-            pytest.param(range(4 * part, 4 * part + 4), machines, marks=pytest.mark.slow)
-            for part, machines in enumerate([(2,)] * 5 + [(3,)] * 3 + [(2, 2)] * 3, start=1)
-        ),
-    ],
-)
-def test_script_with_drawn_calls_has_weights_and_buffers_of_ddp(seeds, machines):
-    ranks = run_job(compare_calls, seeds, machines=machines)
+@pytest.mark.search(0, pytest.param(1, marks=pytest.mark.slow))
+@pytest.mark.parametrize("machines", [(2,), *(pytest.param(each, marks=pytest.mark.slow) for each in [(3,), (2, 2)])])
+def test_script_with_drawn_calls_has_weights_and_buffers_of_ddp(seed, machines):
+    first = 4 * (3 * seed + sum(machines) - 2)  # each job runs four scripts of its own
+    ranks = run_job(compare_calls, range(first, first + 4), machines=machines)
     assert not any("[models_differ]" in rank.stderr for rank in ranks)

@@ -113,12 +113,6 @@ def swarm(tmp_path):
         yield Swarm(tmp_path, stack)
 
 
-def seeds(count, *, quick=0):
-    return pytest.mark.parametrize(
-        "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= quick)) for n in range(count)]
-    )
-
-
 def start(swarm, seed, *, places=(None,) * 3):
     swarm.width = [100, 4000][seed % 2]  # a large message travels in chunks, through other threads
     for place in places:
@@ -126,7 +120,7 @@ def start(swarm, seed, *, places=(None,) * 3):
     return random.Random(seed)
 
 
-@seeds(4, quick=1)
+@pytest.mark.search(0, pytest.param(1, marks=pytest.mark.slow))
 def test_killed_peers_are_replaced_and_no_sample_is_skipped(swarm, seed):
     draw = start(swarm, seed)
     for _ in range(3 if seed else 1):
@@ -149,7 +143,8 @@ def test_killed_peers_are_replaced_and_no_sample_is_skipped(swarm, seed):
     assert len(unlogged) <= BATCH_SIZE * (len(swarm.names) - 3)  # a victim may die between its round and its line
 
 
-@seeds(4)
+@pytest.mark.slow
+@pytest.mark.search
 def test_frozen_peer_is_awaited_at_first_and_later_takes_the_model(swarm, seed):
     draw = start(swarm, seed)
     victim = draw.choice([*swarm.peers])
@@ -171,7 +166,8 @@ def test_frozen_peer_is_awaited_at_first_and_later_takes_the_model(swarm, seed):
     swarm.finish()
 
 
-@seeds(2)
+@pytest.mark.slow
+@pytest.mark.search
 def test_peer_survives_the_death_of_its_network_process(swarm, seed):
     draw = start(swarm, seed)
     trainer = draw.choice([*swarm.peers.values()]).process.pid
@@ -193,7 +189,8 @@ def links(monkeypatch):
         yield links
 
 
-@seeds(2)
+@pytest.mark.slow
+@pytest.mark.search
 def test_healed_partition_ends_with_one_model(links, swarm, seed):
     start(swarm, seed, places=links.places)
     links.set(links.places[2], "down")
@@ -209,7 +206,8 @@ def test_healed_partition_ends_with_one_model(links, swarm, seed):
     swarm.stop()
 
 
-@seeds(2)
+@pytest.mark.slow
+@pytest.mark.search
 def test_broken_connections_split_rounds_but_cost_no_step(swarm, seed):
     if os.geteuid():
         pytest.skip("only root may take the socket of another process")

@@ -19,7 +19,6 @@ import ray_gossip
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork")
 
-SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 60))]
 NUM_EPOCHS = 3
 
 
@@ -111,7 +110,7 @@ def run_epochs(script, loader, epochs, step=lambda: None):
 
 
 @pytest.mark.parametrize("has_workers", [False, True])
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.search
 def test_epochs_give_same_batches_and_errors_and_report_skipped_samples(peer, seed, has_workers, capsys):
     script = draw_script(seed, has_workers)
     expected = run_epochs(script, DataLoader(script.make_data(), **script.options), range(NUM_EPOCHS))
@@ -125,7 +124,7 @@ def test_epochs_give_same_batches_and_errors_and_report_skipped_samples(peer, se
 
 
 @pytest.mark.parametrize("has_workers", [False, True])
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.search
 def test_steps_and_evaluation_give_same_batches_and_errors(peer, seed, has_workers):
     script = draw_script(seed, has_workers)
     data, options = script.make_data(), script.options | {"shuffle": False}
@@ -136,7 +135,7 @@ def test_steps_and_evaluation_give_same_batches_and_errors(peer, seed, has_worke
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
-@pytest.mark.parametrize("seed", [7, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 20))])
+@pytest.mark.search(7, 8)
 def test_same_orders_are_equal_and_different(peer, seed, num_workers):
     def find_equal_orders(is_shared):
         drawn, common, orders = random.Random(seed), torch.Generator().manual_seed(7), [list(range(40))]

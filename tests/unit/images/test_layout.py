@@ -119,29 +119,29 @@ def read_files(dataset, *, test_split):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seeds", [range(100), pytest.param(range(100, 2000), marks=pytest.mark.slow)])
-def test_run_finds_the_truth_or_names_the_key_that_does(tmp_path, seeds):
-    for seed in seeds:
-        root = tmp_path / str(seed)
-        tree = draw_tree(root, seed)
+@pytest.mark.search
+def test_run_finds_the_truth_or_names_the_key_that_does(tmp_path, seed):
+    for number in range(50 * seed, 50 * seed + 50):
+        root = tmp_path / str(number)
+        tree = draw_tree(root, number)
         test_split = "val" if "val_split" in tree.keys else "train"
-        assert read_files(load(root, **tree.keys), test_split=test_split) == tree.files, seed
+        assert read_files(load(root, **tree.keys), test_split=test_split) == tree.files, number
         try:
             dataset = load(root)
         except DataError as error:
             if not tree.may_be_ambiguous or "data.train_split" not in str(error):
                 raise
             with contextlib.suppress(DataError):  # no tree is refused that its names would have explained
-                assert read_files(load(root, find_splits_by="name"), test_split=test_split) != tree.files, seed
+                assert read_files(load(root, find_splits_by="name"), test_split=test_split) != tree.files, number
         else:
             if has_assumed(dataset):
-                assert tree.may_be_ambiguous, seed
-                assert dataset.class_names == load(root, find_splits_by="name").class_names, seed
+                assert tree.may_be_ambiguous, number
+                assert dataset.class_names == load(root, find_splits_by="name").class_names, number
             elif tree.has_hidden_splits:
-                assert dataset.class_names == tuple(sorted(tree.classes)), seed
-                assert any("its subfolders" in each and "data.train_split" in each for each in dataset.notices), seed
+                assert dataset.class_names == tuple(sorted(tree.classes)), number
+                assert any("its subfolders" in each and "data.train_split" in each for each in dataset.notices), number
             else:
-                assert read_files(dataset, test_split=test_split) == tree.files, seed
+                assert read_files(dataset, test_split=test_split) == tree.files, number
         shutil.rmtree(root)
 
 

@@ -86,7 +86,7 @@ def check_winners(seed):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.search(*range(20))
 def test_report_names_the_right_winner_of_each_condition(seed):
     assert all(check_winners(seed))
 
@@ -107,7 +107,7 @@ def test_winner_is_right_with_every_kind_of_answer():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 25))])
+@pytest.mark.search(1, 2)
 def test_all_outputs_name_the_same_winner(seed, tmp_path):
     sweep, outcomes, fates = drawn_sweep(seed)
     print_report(write_report(sweep, outcomes, place=str(tmp_path), folder=tmp_path), stream=(stream := io.StringIO()))

@@ -21,7 +21,6 @@ from ray_gossip.loop.work.sampler import PeerSampler, sampler_layout
 from ray_gossip.loop.work.share import Share
 from tests.unit.loop.work.simulated_sharing import World
 
-SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 30))]
 NUM_EPOCHS = 5
 LATER_ORDER = [5, 2, 6, 8, 7, 4, 1, 3, 0, 9]  # of ten samples with seed 0 in epoch 77; stored runs depend on it
 
@@ -47,7 +46,7 @@ def random_world(seed):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.search
 def test_each_epoch_covers_every_sample_once_despite_membership_changes(seed):
     world, train = random_world(seed)
     num_peers = len(world.peers)
@@ -62,7 +61,7 @@ def test_each_epoch_covers_every_sample_once_despite_membership_changes(seed):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.search
 def test_killing_peer_repeats_only_its_recently_seen_samples(seed):
     world, train = random_world(seed)
     killed_at = {}

@@ -12,7 +12,6 @@ from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.errors import SwarmError
 from tests.unit.loop.work.simulated_sharing import World
 
-SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 150))]
 NUM_EPOCHS, BATCH_SIZE = 4, 4
 NEWS_S = 3.0  # the documented bound: what a lost peer has trained on in this time may be repeated
 
@@ -90,7 +89,7 @@ class Attempt:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("uses_loader", [True, False], ids=["loader", "sampler"])
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.search
 def test_no_run_ends_with_work_missing_and_repeats_are_bounded(seed, uses_loader):
     drawn = random.Random(seed)
     num_samples = BATCH_SIZE * drawn.randint(30, 80)

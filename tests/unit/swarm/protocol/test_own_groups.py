@@ -33,10 +33,6 @@ def draw_groups(rng, num_peers):
             return rounds
 
 
-def seeds(num_quick, num_all):
-    return [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= num_quick)) for seed in range(num_all)]
-
-
 @pytest.mark.parametrize("gossip", [{}, {"compression": "none"}, {"fragments": 2}], ids=str)
 def test_peers_meet_as_listed_and_sit_out_the_other_rounds(gossip):
     simulation, peers = start(6, groups=TWO_SITES, **gossip)
@@ -49,7 +45,7 @@ def test_peers_meet_as_listed_and_sit_out_the_other_rounds(gossip):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", seeds(3, 60))
+@pytest.mark.search(0, 1, 2, 3, 4)  # one for each kind of groups
 def test_swarm_stays_connected_while_peers_die_and_join(seed):
     rng = random.Random(seed)
     num_peers, groups = [(5, STAR), (6, TWO_SITES), (8, CUBE), (10, ring(10)), (7, draw_groups(rng, 7))][seed % 5]

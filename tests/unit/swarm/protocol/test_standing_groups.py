@@ -45,31 +45,28 @@ def disturb(simulation, rng):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 80), marks=pytest.mark.slow)], ids=["few", "many"])
-def test_members_agree_and_recover_whenever_faults_strike(seeds):
-    for seed in seeds:
-        rng = random.Random(seed)
-        num_peers, group_size = rng.choice([(4, 16), (6, 16), (9, 3)])
-        links = Links(loss=rng.choice([0, 0.01]), broken_allreduces=rng.choice([0, 0.02]))
-        simulation, _ = start(num_peers, links=links, seed=seed, steps=1, group_size=group_size)
-        for _ in range(8):
-            simulation.run(rng.uniform(0.0, 3.0))  # to any point of a round
-            disturb(simulation, rng)
-        simulation.links = Links()
-        simulation.run(45.0)
+@pytest.mark.search(0, 1, 2, 3)
+def test_members_agree_and_recover_whenever_faults_strike(seed):
+    rng = random.Random(seed)
+    num_peers, group_size = rng.choice([(4, 16), (6, 16), (9, 3)])
+    links = Links(loss=rng.choice([0, 0.01]), broken_allreduces=rng.choice([0, 0.02]))
+    simulation, _ = start(num_peers, links=links, seed=seed, steps=1, group_size=group_size)
+    for _ in range(8):
+        simulation.run(rng.uniform(0.0, 3.0))  # to any point of a round
+        disturb(simulation, rng)
+    simulation.links = Links()
+    simulation.run(45.0)
 
-        means = defaultdict(set)
-        for peer in simulation.peers.values():
-            numbers = [each.round for each in peer.rounds]
-            assert numbers == sorted({*numbers}), seed
-            for each in (each for each in peer.rounds if each.outcome == "averaged"):
-                for member in each.group:
-                    means[each.round, member].add(each.group)
-        assert {*map(len, means.values())} == {1}, f"{seed}: a member is in two different means of one round"
-        for peer in simulation.living:
-            assert {(each.outcome, each.causes) for each in rounds_since(peer, simulation.now - 3)} == {
-                ("averaged", ())
-            }, seed
+    means = defaultdict(set)
+    for peer in simulation.peers.values():
+        numbers = [each.round for each in peer.rounds]
+        assert numbers == sorted({*numbers})
+        for each in (each for each in peer.rounds if each.outcome == "averaged"):
+            for member in each.group:
+                means[each.round, member].add(each.group)
+    assert {*map(len, means.values())} == {1}, "a member is in two different means of one round"
+    for peer in simulation.living:
+        assert {(each.outcome, each.causes) for each in rounds_since(peer, simulation.now - 3)} == {("averaged", ())}
         assert group_size == 3 or count_proposal_packets(simulation, 2.0) == 0, (
             f"{seed}: the group does not stand again"
         )
