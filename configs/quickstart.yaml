@@ -10,3 +10,4 @@ gossip:
 train:
   epochs: 30
   eval_every: 25
+silence: [pace]  # how often the peers average, and in how many bits

@@ -1,4 +1,4 @@
-"""Gossip training: Ray actors host hivemind peers; no parameter server, no global barrier.
+"""Gossip training: Ray actors host hivemind peers, which average in small groups.
 
 GossipTrainer(...).fit()     a whole run from Python
 GossipDataParallel(model)    in place of DistributedDataParallel

@@ -55,7 +55,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Parses the command line. The result's `handler` is the function that implements the command."""
     parser = _Parser(
         prog="ray-gossip",
-        description="Train one network on many GPUs by gossip averaging: no parameter server, no global barrier.",
+        description="Train one network on many GPUs by gossip averaging, without a parameter server.",
     )
     parser.add_argument("--version", action="version", version=f"ray-gossip {__version__}")
     subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")

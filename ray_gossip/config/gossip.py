@@ -136,7 +136,7 @@ class GossipConfig(Section):
     longer."""
     schedule: Annotated[Literal["grid", "random", "ring", "all", "local", "hivemind"], _OPTION] = "grid"
     """How groups are formed. grid: peers average along the rows, columns and further axes of a grid in turn. random:
-    new groups in each round; best when peers come and go. ring: neighbours; mixes slowly. all: one group. local: within
+    new groups in each round, which need more bits. ring: neighbours; mixes slowly. all: one group. local: within
     a node, see cross_every. hivemind: hivemind's matchmaking, for comparison; its small groups mix poorly."""
     groups: OwnGroups | None = None
     """Your own topology, instead of `schedule`: the groups of each round by peer index. The list repeats, and holds at

@@ -1,6 +1,7 @@
 """The rule of `gossip.steps=auto`: how often peers average, and whether their steps wait for the mean.
 
-Running peers and `ray-gossip plan` both use it. docs/protocol.md gives the measurements behind its constants.
+Running peers and `ray-gossip plan` both use it. Its constants are rules of thumb, fitted to single runs of a small GPT
+on 4 to 64 real or simulated peers.
 """
 
 from __future__ import annotations

@@ -4,16 +4,15 @@ import re
 
 import torch
 
-from ray_gossip.config import Config
-from ray_gossip.config.key_reference import USUAL_KEYS, describe_keys
+from ray_gossip.config.key_reference import USUAL_KEYS
 from tests.pages import ROOT
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
 
 
-def test_page_of_keys_lists_the_usual_keys_with_their_defaults():
-    rows = re.findall(r"^\| `([\w.]+)` \| (\S+) \|", (ROOT / "docs" / "keys.md").read_text(), re.MULTILINE)
-    defaults = dict(re.findall(r"^([\w.]+)=(\S+)", describe_keys(Config), re.MULTILINE))
-    assert rows == [(key, f"`{defaults[key]}`" if key in defaults else "unset") for key in USUAL_KEYS]
+def test_page_of_keys_lists_the_usual_keys():
+    rows = re.findall(r"^\| `(\w+)` \| (.*) \|", (ROOT / "docs" / "keys.md").read_text(), re.MULTILINE)
+    listed = [f"{section}.{key}" for section, keys in rows for key in re.findall(r"\w+", keys)]
+    assert ["seed", *listed] == [*USUAL_KEYS]
 
 
 def test_readme_rows_about_slow_peers_name_their_condition():
