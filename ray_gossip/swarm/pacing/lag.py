@@ -203,6 +203,9 @@ class LagTracker:
         else:
             self._max_trainers = 1 if has_failed or has_stalled else None
         if result.outcome == "averaged":
+            has_just_averaged = self._round >= max(0, result.round - _PARTED_LAG_ROUNDS)
+            if result.is_behind and has_just_averaged and result.num_axes != 1:
+                self.time.record_outdated_groupmates()
             self._record_interval(result, local_step, interval_steps)
             self._take_worth_of_mean(result, local_step + waiting_steps)
         if lost:

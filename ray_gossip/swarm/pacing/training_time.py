@@ -117,6 +117,10 @@ class TrainingTime:
             if is_complete or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
                 del self._shared_ms_by_lost_member[index], self._num_rounds_since_return[index]
 
+    def record_outdated_groupmates(self) -> None:
+        """Records that its latest groupmates are outdated too, so that they will not pass its training on."""
+        self._shared_ms_by_groupmate.clear()
+
     def record_replaced_weights(self) -> None:
         """Forgets the training so far, which the loop itself has discarded."""
         self._shared_ms = deque([self._total_ms], maxlen=_ROUNDS_TO_REUNITE)

@@ -324,3 +324,14 @@ def test_holder_of_the_final_average_leads_although_the_first_peer_wakes_just_af
     steps_s = (0.6, 0.874, 0.603, 0.825, 1.454, 1.801, 1.124, 1.153)
     scenario = Scenario(peers=8, events=events, steps_s=steps_s, **settings)
     assert violations(scenario, seed=7629) == []
+
+
+def test_peers_report_dropped_training_if_their_part_of_a_chain_is_outdated_as_a_whole():
+    events = (
+        Event("cut", "one", "any", 13.48, 2.0, victims=(0,)),
+        Event("evaluation", "majority", "any", 23.98, 25.0, victims=(1, 3, 2, 0)),
+    )
+    settings = {"groups": "listed", "minimum": "set", "message": "float32", "pace": "exact rounds", "optimizer": "Adam"}
+    settings |= {"speeds": 10, "links": "changing", "latency": "far", "slow_mbit_per_s": 4.0}
+    steps_s = (0.206, 1.905, 2.055, 0.785, 0.514)
+    assert violations(Scenario(peers=5, events=events, steps_s=steps_s, **settings), seed=10852) == []
