@@ -3,9 +3,9 @@
 Four peers share their work on links of 4 Mbit/s. A peer joins, or one is frozen for 12 s or cut off for 30 s. The real
 peers need Linux, root, `ip` and `tc`.
 
-    rounds     that each of the others has averaged, from the fault until 25 s after the peer's start or return
+    rounds     that each of the others has averaged, from the fault until 25 s after the peer has connected or returned
     bytes      that each of them has sent in that time, with the headers of its packets
-    seconds    from the peer's start or return until it has averaged
+    seconds    from that moment until it has averaged
 
 Target: the simulated figures are within 20 % of the real ones.
 
@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean
 
-from catching_up import BASELINE_S, LAYOUTS, SETTLING_S, Swarm, cause_fault, find_catch_up, start_swarm
+from catching_up import BASELINE_S, LAYOUTS, SETTLING_S, Arrival, Swarm, cause_fault, find_catch_up, start_swarm
 from support.links import Link, why_not
 from support.report import conclude, make_parser, print_table
 from support.simulation.runner import simulate
@@ -32,6 +32,7 @@ from support.simulation.runner import simulate
 SETUP = replace(LAYOUTS["group"], shares_work=True)
 FAULTS = ("join", "long_freeze", "cut")
 AFTER_S, MAX_ERROR = 25.0, 0.2
+HANDSHAKE_BYTES = 1000  # more than an idle interface sends
 
 
 class SimulatedSwarm(Swarm):
@@ -73,12 +74,21 @@ class SimulatedSwarm(Swarm):
                 raise machine.error
 
 
+def connect_joiner(swarm: Swarm) -> Arrival:
+    """Returns once a new peer talks to the swarm. Its imports take seconds before that, and are not simulated."""
+    arrival = cause_fault(swarm, "join")
+    idle_bytes = swarm.count_bytes(arrival.host, "tx")
+    swarm.wait_until(lambda: swarm.count_bytes(arrival.host, "tx") > idle_bytes + HANDSHAKE_BYTES, "the new peer")
+    return arrival._replace(at=time.monotonic())
+
+
 def measure(swarm: Swarm, fault: str) -> dict[str, float]:
     others = range(SETUP.num_founders - 1)
     time.sleep(SETTLING_S + BASELINE_S)
 
+    joiner = connect_joiner(swarm) if fault == "join" else None
     fault_at, earlier_bytes = time.monotonic(), [swarm.count_bytes(host, "tx") for host in others]
-    arrival = cause_fault(swarm, fault)
+    arrival = joiner or cause_fault(swarm, fault)
     time.sleep(AFTER_S)
     ended_at, later_bytes = time.monotonic(), [swarm.count_bytes(host, "tx") for host in others]
 
