@@ -119,7 +119,8 @@ class TrainingTime:
 
     def record_outdated_groupmates(self) -> None:
         """Records that its latest groupmates are outdated too, so that they will not pass its training on."""
-        self._shared_ms_by_groupmate.clear()
+        if not self._shared_ms_by_lost_member:  # otherwise it knows since when they have been apart from the others
+            self._shared_ms_by_groupmate.clear()
 
     def record_replaced_weights(self) -> None:
         """Forgets the training so far, which the loop itself has discarded."""
