@@ -48,7 +48,7 @@ test-more: setup ## the rest of what every change must pass: each feature once; 
 	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
 # With three workers on two cores, Ray's nodes miss their deadline to start.
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about six hours on two cores
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; several hours on two cores
 	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow WORKERS=$(or $(WORKERS),2)
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.

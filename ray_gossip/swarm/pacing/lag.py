@@ -205,7 +205,7 @@ class LagTracker:
         if result.outcome == "averaged":
             has_just_averaged = self._round >= max(0, result.round - _PARTED_LAG_ROUNDS)
             if result.is_behind and has_just_averaged and result.num_axes != 1:
-                self.time.record_outdated_groupmates()
+                self.time.record_outdated_groupmates(present=self._view.find_training)
             self._record_interval(result, local_step, interval_steps)
             self._take_worth_of_mean(result, local_step + waiting_steps)
         if lost:

@@ -117,9 +117,9 @@ class TrainingTime:
             if is_complete or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
                 del self._shared_ms_by_lost_member[index], self._num_rounds_since_return[index]
 
-    def record_outdated_groupmates(self) -> None:
+    def record_outdated_groupmates(self, *, present: Callable[[int], object]) -> None:
         """Records that its latest groupmates are outdated too, so that they will not pass its training on."""
-        if not self._shared_ms_by_lost_member:  # otherwise it knows since when they have been apart from the others
+        if not any(map(present, self.lost_members)):  # otherwise it knows since when the others have been apart
             self._shared_ms_by_groupmate.clear()
 
     def record_replaced_weights(self) -> None:
