@@ -203,6 +203,7 @@ class LagTracker:
         else:
             self._max_trainers = 1 if has_failed or has_stalled else None
         if result.outcome == "averaged":
+            # If it is outdated so soon after a mean, the other members of that mean are outdated too.
             has_just_averaged = self._round >= max(0, result.round - _PARTED_LAG_ROUNDS)
             if result.is_behind and has_just_averaged and result.num_axes != 1:
                 self.time.record_outdated_groupmates(present=self._view.find_training)

@@ -40,7 +40,7 @@ class RoundTimer:
         self.next_round = 0
         self._came_late = False  # to the latest round
         self._has_groupmate_ahead = False  # that round lacked a member which was at a later one
-        self._is_one_group = False  # all peers were, in that round
+        self._is_one_group = False  # the schedule of that round had a single group
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core

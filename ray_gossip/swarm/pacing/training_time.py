@@ -119,7 +119,7 @@ class TrainingTime:
 
     def record_outdated_groupmates(self, *, present: Callable[[int], object]) -> None:
         """Records that its latest groupmates are outdated too, so that they will not pass its training on."""
-        if not any(map(present, self.lost_members)):  # otherwise it knows since when the others have been apart
+        if not any(map(present, self.lost_members)):  # the loss of a member gives a better estimate
             self._shared_ms_by_groupmate.clear()
 
     def record_replaced_weights(self) -> None:
