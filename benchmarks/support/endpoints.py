@@ -70,10 +70,6 @@ async def _call_back(p2p: P2P, callee: PeerID) -> None:
     await _averager_stub(p2p, callee).rpc_call_back(averaging_pb2.JoinRequest(gather=to_wire(request)))
 
 
-async def _download(p2p: P2P, callee: PeerID) -> None:
-    await _first(await _averager_stub(p2p, callee).rpc_download_state(averaging_pb2.DownloadRequest()))
-
-
 async def _first(answers: AsyncIterator[Any]) -> None:
     async for _ in answers:
         return
@@ -88,5 +84,4 @@ ENDPOINTS: dict[str, Endpoint] = {
     "join_group": _join_group,
     "connect": _connect,
     "call_back": _call_back,
-    "download": _download,
 }

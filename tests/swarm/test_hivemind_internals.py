@@ -99,7 +99,7 @@ def test_gossip_rpc_handlers_do_not_leak_into_hivemind_base_class() -> None:
     GossipAverager._collect_rpc_handlers()
     handlers: Any = GossipAverager._rpc_handlers
     names = {handler.method_name for handler in handlers}
-    assert {"rpc_packet", "rpc_connect", "rpc_join_group", "rpc_download_state"} <= names
+    assert {"rpc_packet", "rpc_connect", "rpc_join_group"} <= names
     assert "rpc_packet" not in {handler.method_name for handler in DecentralizedAverager._rpc_handlers or []}
 
 

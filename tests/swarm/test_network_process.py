@@ -26,8 +26,10 @@ from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.access.secret_file import TEXT
 from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.network.channel import dial
+from ray_gossip.swarm.network.download_channels import KEEP_ALIVE, DonorChannel
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
-from ray_gossip.swarm.network.sections import KEEP_ALIVE
+from ray_gossip.swarm.protocol.messages import ConnectReply, ConnectRequest, OfferRequest, from_wire, to_wire
 from tests.swarm.changed import die, fail_in, patch_network_processes
 from tests.swarm.swarms import (
     blocking,
@@ -169,22 +171,21 @@ class Impatient:
         self._loop = asyncio.new_event_loop()
         self._p2p = self._loop.run_until_complete(start_daemon(initial_peers=[address]))
         let_in(self._p2p, os.environ[TEXT])
-        self._stub = GossipAverager.get_stub(
-            self._p2p, PeerID.from_base58(address.rpartition("/")[2]), namespace="test"
-        )
+        self._donor = address.rpartition("/")[2]
 
     def ask(self, wait_s: float) -> int:
         """Returns the number of offers that arrived."""
-        return self._loop.run_until_complete(self._ask(wait_s))
+        with contextlib.suppress(asyncio.TimeoutError):
+            return self._loop.run_until_complete(asyncio.wait_for(self._ask(), wait_s))
+        return 0
 
-    async def _ask(self, wait_s: float) -> int:
-        messages = await self._stub.rpc_download_state(averaging_pb2.DownloadRequest())
-        count = 0
-        with contextlib.suppress(asyncio.TimeoutError, StopAsyncIteration):
-            while not count:
-                count += (await asyncio.wait_for(anext(messages), wait_s)).metadata != KEEP_ALIVE
-        await messages.aclose()
-        return count
+    async def _ask(self) -> int:
+        stub = GossipAverager.get_stub(self._p2p, PeerID.from_base58(self._donor), namespace="test")
+        request = ConnectRequest("127.0.0.1", is_for_download=True)
+        reply = await stub.rpc_connect(averaging_pb2.JoinRequest(gather=to_wire(request)))
+        port, key, _ = from_wire(ConnectReply, b"".join(reply.gathered))
+        channel = DonorChannel(lambda: asyncio.to_thread(dial, "127.0.0.1", port, key, START_S))
+        return len([each async for each in channel.call(OfferRequest()) if each != KEEP_ALIVE])
 
 
 def test_abandoned_download_does_not_disrupt_donor() -> None:
@@ -192,7 +193,7 @@ def test_abandoned_download_does_not_disrupt_donor() -> None:
         pids = [network_processes(peer)[0].pid for peer in peers]
         with RemotePeerGroup([RemotePeer(Impatient, peers[0].call(GossipPeer.multiaddrs)[0])]) as (external,):
             external.receive(START_S)
-            assert external.call(Impatient.ask, 0.05) == 0, "nobody trains, so the model comes later"
+            assert external.call(Impatient.ask, 0.5) == 0, "nobody trains, so the model comes later"
             assert external.call(Impatient.ask, START_S) == 1, "the first request has been answered by then"
         for peer in peers:
             peer.send(paced, TURN_S, 0.05)
@@ -288,9 +289,9 @@ class FrailPeer(GossipPeer):
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         if peer_index == 1:
-            fail_in("join_dht", "open", "enable_model_downloads", "join", "join", by=die)
+            fail_in("join_dht", "open", "join", "join", by=die)
         elif peer_index == 2:
-            fail_in("join_dht", "open", "read_progress", "download", "enable_model_downloads", "join", by=die)
+            fail_in("join_dht", "open", "read_progress", "download", "join", by=die)
         super().__init__(config, peer_index, size, initial_peers)
 
 

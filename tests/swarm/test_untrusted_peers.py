@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import secrets
 import time
@@ -26,7 +25,7 @@ from ray_gossip.swarm.link.external_records import pack_record
 from ray_gossip.swarm.network.dht import configure_hivemind_logs
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from ray_gossip.swarm.protocol.members import SwarmProgress
-from ray_gossip.swarm.protocol.messages import Packet, Records, packet_to_wire
+from ray_gossip.swarm.protocol.messages import ConnectRequest, Packet, Records, packet_to_wire, to_wire
 from tests.swarm.swarms import blocking, gossip, let_in, notices, start_daemon
 from tests.swarm.test_membership import SIZE
 
@@ -83,8 +82,8 @@ async def packet(p2p: P2P, callee: PeerID) -> Any:
 
 async def download(p2p: P2P, callee: PeerID) -> Any:
     stub = GossipAverager.get_stub(p2p, callee, namespace="test")
-    async with contextlib.aclosing(await stub.rpc_download_state(averaging_pb2.DownloadRequest())) as stream:
-        return await anext(stream, None)
+    request = ConnectRequest("127.0.0.1", is_for_download=True)
+    return await stub.rpc_connect(averaging_pb2.JoinRequest(gather=to_wire(request)))
 
 
 ENDPOINTS: dict[str, Endpoint] = {"get": get, "packet": packet, "tell": tell, "download": download}

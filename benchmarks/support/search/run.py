@@ -285,7 +285,7 @@ class Run:
         self.swarm.directory.on_call = calls.append
         self._add_joiner()
         deadline = self.swarm.now_s + 10.0
-        while self.swarm.now_s < deadline and not any(name.endswith("rpc_download_part") for name in calls):
+        while self.swarm.now_s < deadline and "PartRequest" not in calls:
             time.sleep(0.005)
 
     def _wait_for_peer_that_sits_out(self) -> Peer | None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any
@@ -36,7 +35,7 @@ class Directory:
 
     Attributes:
         daemons: the latest one of each peer id.
-        on_call: is called in the calling thread, with the name of the handler.
+        on_call: is called in the calling thread, with the name of the handler, or the kind of a request to a donor.
     """
 
     def __init__(self) -> None:
@@ -79,7 +78,7 @@ class SimulatedTransport(Transport):
 
 
 class Daemon:
-    """Stands in for hivemind's `P2P`. It has no streams for rounds, because direct connections always succeed."""
+    """Stands in for hivemind's `P2P`. It has no streams, because direct connections always succeed."""
 
     loop: asyncio.AbstractEventLoop
 
@@ -134,32 +133,19 @@ class Daemon:
             await self.call_protobuf_handler(peer_id, "", None, None)
 
     async def call_protobuf_handler(self, peer_id: PeerID, name: str, request: Any, reply_type: object) -> Any:
-        async with contextlib.aclosing(self._call(peer_id, name, request)) as replies:
-            return await anext(replies)
-
-    async def iterate_protobuf_handler(self, peer_id: PeerID, name: str, request: Any, reply_type: object) -> Any:
-        return self._call(peer_id, name, request)
+        replies = asyncio.Queue[Any]()
+        _Call(self, peer_id, lambda reply: self.loop.call_soon_threadsafe(replies.put_nowait, reply), name, request)
+        self.directory.on_call(name)
+        if isinstance(reply := await replies.get(), Exception):
+            raise reply
+        return reply
 
     def _is_connected(self, other: Daemon) -> bool:
         return not other.process.is_dead or not self.host.network.is_linked(self.host, other.host)
 
-    async def _call(self, peer_id: PeerID, name: str, request: Any) -> Any:
-        replies = asyncio.Queue[Any]()
-        call = _Call(
-            self, peer_id, lambda reply: self.loop.call_soon_threadsafe(replies.put_nowait, reply), name, request
-        )
-        self.directory.on_call(name)
-        try:
-            while (reply := await replies.get()) is not None:
-                if isinstance(reply, Exception):
-                    raise reply
-                yield reply
-        finally:
-            call.cancel()
-
 
 class _Call:
-    """A request and its replies. None ends a stream of them. Without a name, it only connects the two daemons."""
+    """A request and its reply. Without a name, it only connects the two daemons."""
 
     def __init__(
         self, caller: Daemon, peer_id: PeerID, on_reply: Callable[[Any], object], name: str = "", request: Any = None
@@ -171,27 +157,17 @@ class _Call:
         self._request = request
         self._callee = caller.directory.daemons[peer_id]
         self._task: asyncio.Task[None] | None = None
-        self._is_stream = False
 
         self._requests = Flow(caller.host, self._callee.host, give_up_s=_KEEPALIVE_S)
         self._replies = Flow(self._callee.host, caller.host, give_up_s=_KEEPALIVE_S)
         self._requests.send(_CALL_BYTES + (request.ByteSize() if request else 0), self._arrive)
 
-    def reply(self, reply: Any, on_arrival: Callable[[], object] = lambda: None) -> None:
+    def reply(self, reply: Any) -> None:
         def arrive() -> None:
-            on_arrival()
             if not self._caller.process.is_dead:
                 self._on_reply(reply)
 
         self._replies.send(reply.ByteSize() if hasattr(reply, "ByteSize") else 0, arrive)
-
-    def cancel(self) -> None:
-        def arrive() -> None:
-            if self._task is not None and not self._callee.process.is_dead:
-                self._callee.loop.call_soon_threadsafe(self._task.cancel)
-
-        if self._is_stream and self in self._callee.calls:
-            self._requests.send(0, arrive)
 
     def _arrive(self) -> None:
         caller = self._caller
@@ -216,23 +192,11 @@ class _Call:
         callee = self._callee
         context = P2PContext(self._name, callee.peer_id, self._caller.peer_id)
         try:
-            answer = callee.handlers[self._name](self._request, context)
-            self._is_stream = hasattr(answer, "__anext__")
-            if self._is_stream:
-                await self._send_stream(answer)
-            else:
-                self.reply(await answer)
+            self.reply(await callee.handlers[self._name](self._request, context))
         except (SwarmError, KeyError) as error:  # any other error is a bug, and asyncio prints it
             self.reply(P2PHandlerError(f"Failed to call handler `{self._name}` at {callee.peer_id}: {error}"))
         finally:
             del callee.calls[self]
-
-    async def _send_stream(self, messages: AsyncIterator[Any]) -> None:
-        loop, window = self._callee.loop, asyncio.Semaphore(8)
-        async for message in messages:
-            await window.acquire()
-            self.reply(message, lambda: self._callee.process.is_dead or loop.call_soon_threadsafe(window.release))
-        self.reply(None)
 
 
 class _Answer(Future[Any]):

@@ -30,19 +30,22 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from typing import Any, NamedTuple, NoReturn
 
 from ray_gossip.swarm.link import network_client
 from ray_gossip.swarm.link.ipc import MessageSocket
 from ray_gossip.swarm.network.dht import configure_hivemind_logs
+from ray_gossip.swarm.network.download_channels import DonorChannel
 from ray_gossip.swarm.network.network_server import NetworkServer
+from ray_gossip.swarm.protocol.messages import DownloadRequest
 
 from . import network
 from .libp2p import Directory, SimulatedTransport
 from .network import Host, Link, Network
 from .scheduler import SCHEDULER, Process
 
+_CALL_DONOR = DonorChannel.call
 _NOTICE = re.compile(r"ray_gossip: \[([\w.]+)\] (.*)")
 
 
@@ -118,7 +121,12 @@ class Swarm:
         print(self.lines[-1])
 
     def _replace_system_calls(self) -> None:
+        def call_donor(channel: DonorChannel, request: DownloadRequest) -> AsyncGenerator[bytes, None]:
+            self.directory.on_call(type(request).__name__)
+            return _CALL_DONOR(channel, request)
+
         replacements: dict[Any, dict[str, object]] = {
+            DonorChannel: {"call": call_donor},
             network_client: {"start_network_process": _NetworkProcess},
             socket: {"create_connection": network.create_connection, "create_server": network.TcpListener},
             asyncio: {"open_connection": network.open_connection},

@@ -72,7 +72,7 @@ class SwarmJoiner:
     def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
         """Starts a swarm; see `PeerEngine.join`. Returns the local step of the model that this peer holds now."""
         self._snapshot.capture(local_step)
-        self._call_with_retry(self._network.enable_model_downloads)
+        self._network.set_state_provider(self._snapshot.copy_for_transfer)
         began_as = self._snapshot.live_state.digest()
         self._call_with_retry(lambda: self._network.join(from_round=0, began_as=began_as))
         self._serve_others_while(lambda: self._num_missing_peers(num_initial_peers) > 0, local_step)
@@ -206,7 +206,7 @@ class SwarmJoiner:
             local_step = known_step = own_step
             self._snapshot.capture(local_step)
 
-        self._call_with_retry(self._network.enable_model_downloads)
+        self._network.set_state_provider(self._snapshot.copy_for_transfer)
         progress = self.read_progress()
         if self._has_final_average_ended() and self._have_all_ended():  # after a crash, this model would be the last
             raise SwarmError(TOO_LATE)

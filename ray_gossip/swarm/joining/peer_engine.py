@@ -65,7 +65,6 @@ class PeerEngine(ABC):
         self._swarm_settings = network.identity.swarm_settings
 
         self.snapshot = snapshot
-        network.set_state_provider(snapshot.copy_for_transfer)
         self.joiner = SwarmJoiner(network, snapshot, self._on_model, config)
 
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined

@@ -90,9 +90,6 @@ class Commands(Protocol):
     async def leave(self) -> None:
         """Announces the departure. The others leave this peer out from their next round on."""
 
-    async def enable_model_downloads(self) -> None:
-        """Lets joining peers download this peer's model from now on."""
-
     async def download(
         self, *, donors: Sequence[str], unaveraged_digest: str, axis: int | None
     ) -> StateTransfer | FailedDownload:

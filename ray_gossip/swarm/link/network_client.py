@@ -139,7 +139,6 @@ class NetworkClient:
         self._initial_peers = tuple(initial_peers)
         self._copy_for_transfer: Callable[[ModelRequest], StateTransfer] | None = None
         self._has_joined = False
-        self._shares_state = False
 
         entry = SwarmEntry(self._initial_peers, place, shared, config.swarm.start_s)
         self._process, self.identity = self._start_first_process(entry)
@@ -177,7 +176,7 @@ class NetworkClient:
             self.restart_if_dead_or_hung()
 
     def set_state_provider(self, copy_for_transfer: Callable[[ModelRequest], StateTransfer]) -> None:
-        """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
+        """Lets other peers download the model that this function copies. It runs in a separate thread."""
         self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
 
     def shutdown(self) -> None:
@@ -315,10 +314,6 @@ class NetworkClient:
             Commands.final_average, local_step=local_step, wait_s=wait_s, worth=worth, reference=reference, basis=basis
         )
 
-    def enable_model_downloads(self) -> Future[None]:
-        self._shares_state = True
-        return self.call(Commands.enable_model_downloads)
-
     # ---- start and restart ----------------------------------------------------------------------------------------
 
     def restart_if_dead_or_hung(self) -> None:
@@ -398,6 +393,7 @@ class NetworkClient:
                     process.kill()
                     return
                 self._process = process
+                process.copy_for_transfer = self._copy_for_transfer
             self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
             self._heartbeat = SilenceTimer()
             took_s = time.monotonic() - started
@@ -415,18 +411,14 @@ class NetworkClient:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""
         known = self.view.members
         process = NetworkProcess(self._on_event)
-        within_s = self._config.swarm.start_s
         try:
-            process.copy_for_transfer = self._copy_for_transfer
             self._listen = self._listen.with_port_from_multiaddrs(self.identity.multiaddrs)
             start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
             identity = self._join_dht(process, SwarmEntry(initial_peers, self.identity.slot, (), start_s))
             self.own_member = self.own_member._replace(peer_id=identity.peer_id)
             self._send_open_command(process)
-            if self._shares_state:
-                _result_within(process.call(Commands.enable_model_downloads), within_s)
             if self._has_joined:
-                _result_within(process.call(Commands.join, known=known), within_s)
+                _result_within(process.call(Commands.join, known=known), self._config.swarm.start_s)
         except Exception:
             process.kill()
             raise
@@ -578,9 +570,10 @@ class NetworkProcess:
             future.set_result(value)
 
     def _send_model(self, request: ModelRequest) -> None:
-        assert self.copy_for_transfer is not None
         self.call(Commands.begin_model_copy)
         try:
+            if self.copy_for_transfer is None:
+                raise SwarmError("it does not share its model yet")
             model = self.copy_for_transfer(request)
             if model.num_bytes > usage.free_and_total_memory()[0]:
                 raise SwarmError("its machine has no memory left for a copy of its model")

@@ -30,7 +30,8 @@ from ray_gossip.swarm.codec.layouts.stripes import write_blocks
 from ray_gossip.swarm.codec.quantization import has_finite_values
 from ray_gossip.swarm.link.ipc import FailedDownload
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
-from ray_gossip.swarm.network.downloader import TRANSFER_ERRORS, BadTransferError, Downloader
+from ray_gossip.swarm.network.download_channels import BadTransferError
+from ray_gossip.swarm.network.downloader import TRANSFER_ERRORS, Downloader
 from ray_gossip.swarm.network.listening import Listener
 from ray_gossip.swarm.network.messenger import Messenger
 from ray_gossip.swarm.network.state_transfer import ModelDownload

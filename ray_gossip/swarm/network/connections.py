@@ -8,7 +8,7 @@ Both ends of a stream keep dialing in the background, because a firewall may let
 that succeeds becomes the stream's *successor*. Each end sends on it from its next all-reduce on, and reads the stream
 until that falls silent, so no message is lost in the switch.
 
-A download from a far peer opens a connection of its own in the same way.
+A download opens a connection of its own in the same way, but keeps a stream.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class ConnectionPool:
         private_address: on which this peer listens if it announces another one, as behind a NAT. Otherwise empty.
         group_size: the most peers with which this one averages at once, including itself.
         count_peers: returns the size of the swarm.
-        serve_download: gets the id of a far peer that downloads, and the channel that it has opened.
+        serve_download: gets the id of a peer that downloads, and the channel that it has opened.
         poller: gets the channels. Its threads run the blocking parts of opening a connection.
         emulated_link: if set, all channels pass through it.
     """
@@ -96,8 +96,8 @@ class ConnectionPool:
         self.emulated_link = emulated_link
         self._loop = asyncio.get_running_loop()
         self._awaited: dict[str, asyncio.Future[None]] = {}  # cancelled when the wait for a peer is over
-        self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
-        self._listening: dict[tuple[str, bool], socket.socket] = {}  # by that id and `is_for_download`
+        self._keys: dict[tuple[str, bool], bytes] = {}  # by the id of the peer that has asked, and `is_for_download`
+        self._listening: dict[tuple[str, bool], socket.socket] = {}  # the same
         self._streams: dict[str, Channel] = {}  # by peer id, if the latest connection is a stream, open or not
         self._retries: dict[str, asyncio.Task[None]] = {}  # by the same ids
         self._parallel: dict[str, ParallelTcp] = {}  # by peer id, if the latest channel has several connections
@@ -131,16 +131,12 @@ class ConnectionPool:
         while self._awaited:
             self._awaited.popitem()[1].cancel()
 
-    async def connect_for_download(self, peer_id: str) -> Channel | None:
-        """Returns a new direct channel to a far peer, or None if that peer is near or allows none."""
-        with suppress_and_log(logger, f"connect to {peer_id} for a download", *_ERRORS):
-            dialing = self._dial_direct_connection(peer_id, is_successor=False, is_for_download=True)
-            channel = await asyncio.wait_for(dialing, CONNECT_S)
-            if channel is not None and channel.is_far:
-                return self._pass_emulated_link(channel)
-            if channel is not None:
-                channel.close()
-        return None
+    async def connect_for_download(self, peer_id: str) -> Channel:
+        """Returns a new channel to the `Donor` of a peer. Raises ConnectionError."""
+        try:
+            return self._pass_emulated_link(await self._open_channel(peer_id, is_for_download=True))
+        except _ERRORS as error:
+            raise ConnectionError(error) from None
 
     async def drain(self, *, within_s: float) -> None:
         """Waits until the kernel has all that was sent. It delivers the last bytes of a process; a thread cannot."""
@@ -189,28 +185,25 @@ class ConnectionPool:
 
     # ---- the dialing side -----------------------------------------------------------------------------------------
 
-    async def _open_channel(self, peer_id: str) -> Channel:
-        """Opens a connection for a round, which must not wait for a direct one that has failed before."""
-        if (
-            peer_id not in self._streams
-            and (channel := await self._dial_direct_connection(peer_id, is_successor=False)) is not None
-        ):
+    async def _open_channel(self, peer_id: str, *, is_for_download: bool = False) -> Channel:
+        """Opens a connection that is needed now, and so must not wait for a direct one that has failed before."""
+        request = ConnectRequest("", is_for_download=is_for_download)
+        if peer_id not in self._streams and (channel := await self._dial_direct_connection(peer_id, request)):
             return channel
-        reply = await self._send_connect_request(peer_id, ConnectRequest(""))
+
+        reply = await self._send_connect_request(peer_id, request)
         *_, writer = await self.p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
         writer.transport.pause_reading()  # the channel reads from here on
-        writer.write(b"\0")  # the first write carries the token
+        writer.write(bytes([is_for_download]))  # the first write carries the token
         return await self._run_in_thread(handshake, await _detach_socket_from_event_loop(writer), reply.key, True)
 
-    async def _dial_direct_connection(
-        self, peer_id: str, *, is_successor: bool, is_for_download: bool = False
-    ) -> Channel | None:
+    async def _dial_direct_connection(self, peer_id: str, request: ConnectRequest) -> Channel | None:
         """Returns a direct connection, or None if the peer cannot listen or cannot be reached."""
         if not (address := await self._peer_ip_address(peer_id)):
-            # Any request connects the two daemons.
-            await self._send_connect_request(peer_id, ConnectRequest("", is_successor, is_for_download))
+            await self._send_connect_request(peer_id, request)  # any request connects the two daemons
             address = await self._peer_ip_address(peer_id)
-        reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor, is_for_download))
+
+        reply = await self._send_connect_request(peer_id, request._replace(address=address))
         if reply.port:
             count = self._limit_connections(peer_id, reply.max_connections)
             with suppress_and_log(logger, f"dial {address} port {reply.port}", OSError):
@@ -242,10 +235,8 @@ class ConnectionPool:
             await asyncio.sleep(pause_s)
             if peer_id in self.poller.connections:
                 with suppress_and_log(logger, "open a direct connection", *_ERRORS):
-                    channel = await asyncio.wait_for(
-                        self._dial_direct_connection(peer_id, is_successor=True), CONNECT_S
-                    )
-                    if channel is not None:
+                    dialing = self._dial_direct_connection(peer_id, ConnectRequest("", is_successor=True))
+                    if (channel := await asyncio.wait_for(dialing, CONNECT_S)) is not None:
                         self._add_channel(peer_id, channel, is_successor=True)
             elif pause_s == _MAX_RETRY_S:  # the peer is probably gone
                 del self._streams[peer_id], self._retries[peer_id]
@@ -265,8 +256,8 @@ class ConnectionPool:
         group_size = 2 if wanted.is_for_download else self._group_size
         max_connections = count_connections(group_size=group_size, num_peers=self._count_peers())
         reply = ConnectReply(0, secrets.token_bytes(KEY_BYTES), self._limit_connections(peer_id, max_connections))
-        if not wanted.is_successor and not wanted.is_for_download:
-            self._keys[peer_id] = reply.key
+        if not wanted.is_successor:
+            self._keys[peer_id, wanted.is_for_download] = reply.key
 
         self._stop_listening(peer_id, is_for_download=wanted.is_for_download)  # a request replaces the earlier one
         with suppress_and_log(logger, f"listen on {wanted.address}", OSError, ValueError, SwarmError):
@@ -322,10 +313,15 @@ class ConnectionPool:
 
     async def _accept_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = stream.peer_id.to_base58()
-        await asyncio.wait_for(reader.readexactly(1), CONNECT_S)
+        (is_for_download,) = map(bool, await asyncio.wait_for(reader.readexactly(1), CONNECT_S))
         connection = await _detach_socket_from_event_loop(writer)
         with suppress_and_log(logger, f"shake hands with {peer_id}", OSError, KeyError):
-            self._add_channel(peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False))
+            key = self._keys.pop((peer_id, is_for_download))
+            channel = await self._run_in_thread(handshake, connection, key, False)
+            if is_for_download:
+                await self._serve_download(peer_id, self._pass_emulated_link(channel))
+            else:
+                self._add_channel(peer_id, channel)
 
     async def _run_in_thread(self, function: Callable[..., Channel], *arguments: Any) -> Channel:
         return await self._loop.run_in_executor(self.poller.threads, function, *arguments)

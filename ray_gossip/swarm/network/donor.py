@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,14 +25,17 @@ from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.layouts import add_answer
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
-from ray_gossip.swarm.network import sections
-from ray_gossip.swarm.network.sections import KEEP_ALIVE, MIN_CHUNK_BYTES, Section, split_into_sections
+from ray_gossip.swarm.network import download_channels
+from ray_gossip.swarm.network.channel import Channel
+from ray_gossip.swarm.network.download_channels import KEEP_ALIVE, MIN_CHUNK_BYTES, answer_requests
+from ray_gossip.swarm.network.sections import Section, split_into_sections
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
 from ray_gossip.swarm.protocol.messages import (
     MAX_LISTED_ANSWERS,
     AnswerInfo,
     AnswerList,
     AnswersRequest,
+    DownloadRequest,
     OfferRequest,
     PartRequest,
     SectionName,
@@ -60,12 +64,14 @@ class _Copy(NamedTuple):
     model: StateTransfer
 
 
-@dataclass
+@dataclass(eq=False)
 class _Receiver:
-    """A peer that downloads from this one."""
+    """A peer that downloads from this one, through one channel."""
 
-    began_at: float = field(default_factory=time.monotonic)
-    active_until: float = math.inf
+    peer_id: str
+    began_at: float = 0.0
+    sent_at: float = 0.0  # its latest chunk
+    active_until: float = 0.0  # infinite while it waits for a copy or holds one
     copy: _Copy | None = None
     later_reference: tuple[int, asyncio.Task[Section]] | None = None  # its id, and the copy plus the answers up to it
     is_awaited: bool = False  # see `Donor.awaited_peers`
@@ -94,9 +100,8 @@ class Donor:
         self._layout = layout
         self._layout_digest = layout_digest
         self._request_model = request_model
-        self.shares_state = False  # not before this peer holds the swarm's model
 
-        self._receivers: dict[str, _Receiver] = {}
+        self._receivers: list[_Receiver] = []
         self._copying: dict[OfferRequest, asyncio.Task[_Copy]] = {}
         self._one_copy = asyncio.Lock()
         self._requested = Future[StateTransfer]()
@@ -104,34 +109,47 @@ class Donor:
     @property
     def awaited_peers(self) -> list[str]:
         """The peers whose download a further round of gradients would make useless. Safe in any thread."""
-        receivers = [*self._receivers.items()]
-        return [peer_id for peer_id, each in receivers if each.is_awaited and each.active_until > time.monotonic()]
+        return [each.peer_id for each in [*self._receivers] if each.is_awaited and each.active_until > time.monotonic()]
+
+    @property
+    def is_donating(self) -> bool:
+        """See `Member`."""
+        return any(each.began_at + _BRIEF_S < time.monotonic() < each.active_until for each in self._receivers)
 
     def stop_awaiting(self) -> None:
         """Call it when those peers have come to the rounds. Safe in any thread."""
-        for each in [*self._receivers.values()]:
-            if each.is_awaited and each.copy is None and each.active_until < math.inf:
+        for each in [*self._receivers]:
+            if each.is_awaited and each.active_until < math.inf:
                 each.active_until = 0.0
 
-    def drop_idle_receivers(self) -> bool:
-        """Frees their copies. Returns the value for `Member.is_donating`."""
-        now = time.monotonic()
-        self._receivers = {peer_id: each for peer_id, each in self._receivers.items() if each.active_until > now}
-        return any(each.began_at + _BRIEF_S < now for each in self._receivers.values())
+    async def serve(self, peer_id: str, channel: Channel) -> None:
+        """Answers the requests of a peer, and keeps a copy for it until the channel ends."""
+        self._receivers.append(receiver := _Receiver(peer_id))
+        try:
+            await answer_requests(channel, partial(self._reply, receiver))
+        finally:
+            # Waiting for its first gradient is worth as much time as a second download takes.
+            setup_s = min(receiver.sent_at - receiver.began_at, _MAX_SETUP_S) if receiver.is_awaited else 0.0
+            receiver.copy = receiver.later_reference = None
+            receiver.active_until = receiver.sent_at + setup_s
+            asyncio.get_running_loop().call_later(max(0.0, setup_s), self._receivers.remove, receiver)
+
+    def _reply(self, receiver: _Receiver, request: DownloadRequest) -> AsyncGenerator[bytes, None]:
+        if isinstance(request, OfferRequest):
+            return self._offer(receiver, request)
+        if isinstance(request, AnswersRequest):
+            return self._list_answers(receiver, request)
+        return self._send_part(receiver, request)
 
     # ---- offers ---------------------------------------------------------------------------------------------------
 
-    async def offer(self, peer_id: str, request: OfferRequest) -> AsyncIterator[bytes]:
+    async def _offer(self, receiver: _Receiver, request: OfferRequest) -> AsyncGenerator[bytes, None]:
         """Yields keep-alive messages until the model is copied, and then its header."""
-        if not self.shares_state:
-            yield b""
-            return
-
-        self.drop_idle_receivers()
-        receiver = self._receivers[peer_id] = _Receiver(is_awaited=True)
+        receiver.copy = receiver.later_reference = None
+        receiver.began_at, receiver.active_until, receiver.is_awaited = time.monotonic(), math.inf, True
         if request.axis is not None:
             with self._lock:
-                self.answers.keep_for(peer_id, request.axis)
+                self.answers.keep_for(receiver.peer_id, request.axis)
         try:
             copying = self._begin_copy(request)
             async for _ in _ticks_until(copying):
@@ -139,16 +157,9 @@ class Donor:
                     yield KEEP_ALIVE
             receiver.copy = copying.result()
         finally:
-            receiver.active_until = time.monotonic() + (2 * sections.SILENT_S if receiver.copy else 0.0)
+            receiver.active_until = math.inf if receiver.copy else 0.0
         receiver.is_awaited = receiver.copy.header.origin.history is not None
         yield to_wire(receiver.copy.header)
-
-    def release(self, peer_id: str) -> None:
-        """Frees a peer's copy. Waiting for its first gradient is worth as much time as a second download takes."""
-        if (receiver := self._receivers.get(peer_id)) is not None:
-            now = time.monotonic()
-            receiver.copy = receiver.later_reference = None
-            receiver.active_until = now + (min(now - receiver.began_at, _MAX_SETUP_S) if receiver.is_awaited else 0.0)
 
     def _begin_copy(self, request: OfferRequest) -> asyncio.Task[_Copy]:
         def forget(task: asyncio.Task[_Copy]) -> None:
@@ -162,7 +173,7 @@ class Donor:
 
     async def _copy_model(self, request: OfferRequest) -> _Copy:
         async with self._one_copy:
-            is_reference_in_use = any(each.copy for each in self._receivers.values())
+            is_reference_in_use = any(each.copy for each in self._receivers)
             self._requested = self._request_model(ModelRequest(request.axis, request.is_whole, is_reference_in_use))
             model = await asyncio.wrap_future(self._requested)
             self._requested = Future()  # or it would keep the copy alive
@@ -199,25 +210,24 @@ class Donor:
 
     # ---- answers and parts ----------------------------------------------------------------------------------------
 
-    async def list_answers(self, peer_id: str, request: AnswersRequest) -> AsyncIterator[bytes]:
+    async def _list_answers(self, receiver: _Receiver, request: AnswersRequest) -> AsyncGenerator[bytes, None]:
         async for _ in _ticks_until(self._end_of_round(request.after_round)):
             yield KEEP_ALIVE
 
-        found = self._find_answers(peer_id, request)
+        found = self._find_answers(receiver.peer_id, request)
         listed = None if found is None else tuple(answer for answer, _ in found[:MAX_LISTED_ANSWERS])
         yield to_wire(AnswerList(listed))
 
-    async def send_part(self, peer_id: str, request: PartRequest) -> AsyncIterator[bytes]:
+    async def _send_part(self, receiver: _Receiver, request: PartRequest) -> AsyncGenerator[bytes, None]:
         """Yields a range of bytes in chunks. Raises SwarmError if this peer does not have them."""
         await self._end_of_round(request.position.after_round)
-        section = await self._find_section(peer_id, request)
+        section = await self._find_section(receiver, request)
         size = min(max(MIN_CHUNK_BYTES, (request.end - request.begin) // _CHUNKS_PER_PART), _MAX_CHUNK_BYTES) // 4 * 4
         for begin in range(request.begin, request.end, size):
-            if (receiver := self._receivers.get(peer_id)) is not None and receiver.copy is not None:
-                receiver.active_until = time.monotonic() + 2 * sections.SILENT_S
-            elif receiver is None or receiver.active_until < time.monotonic() + _BRIEF_S:
-                self._receivers.setdefault(peer_id, _Receiver()).active_until = time.monotonic() + _BRIEF_S
-
+            receiver.sent_at = now = time.monotonic()
+            if receiver.active_until < now:
+                receiver.began_at = now
+            receiver.active_until = max(receiver.active_until, now + _BRIEF_S)
             if not (chunk := await asyncio.to_thread(section.read, begin, min(request.end, begin + size))):
                 raise SwarmError("it was asked for more bytes than it has")
             yield chunk
@@ -234,14 +244,13 @@ class Donor:
             self.answers.keep_for(peer_id, request.axis, num_latest=len(found))
         return found if request.last_id == NO_REFERENCE else _answers_up_to(request.last_id, found)
 
-    async def _find_section(self, peer_id: str, request: PartRequest) -> Section:
+    async def _find_section(self, receiver: _Receiver, request: PartRequest) -> Section:
         if request.section == "answers":
-            if not (found := self._find_answers(peer_id, request.position)):
+            if not (found := self._find_answers(receiver.peer_id, request.position)):
                 raise SwarmError("it no longer has these means")
             return Section(torch.from_numpy(content) for _, content in found)
 
-        receiver = self._receivers.get(peer_id)
-        if receiver is None or receiver.copy is None:
+        if receiver.copy is None:
             raise SwarmError("it no longer has the copy of its model")
         section, own_id = receiver.copy.sections[request.section], receiver.copy.header.origin.reference_id
         if request.section != "parameters" or request.position.reference_id in (own_id, NO_REFERENCE):
@@ -277,7 +286,7 @@ def _answers_up_to(
 async def _ticks_until(work: Awaitable[Any]) -> AsyncIterator[None]:
     """Yields whenever a keep-alive message is due."""
     future = asyncio.ensure_future(work)
-    while not (await asyncio.wait({future}, timeout=sections.SILENT_S / 6))[0]:
+    while not (await asyncio.wait({future}, timeout=download_channels.SILENT_S / 6))[0]:
         yield
 
 

@@ -1,7 +1,6 @@
-"""Carries the parts of a download from a far donor over a direct channel. It runs in the event loop.
+"""Carries the requests of a download to a donor, and its replies, on a channel of their own. It runs in the event loop.
 
-libp2p has one connection to each peer, with the host's congestion control, so it rarely fills a far link. A download
-begins there all the same, and goes back there if its channel breaks or the donor refuses a part.
+A request is a `HEADER`. Its reply is any number of `PART`s, and then a `VOID` that is empty or holds a refusal.
 """
 
 from __future__ import annotations
@@ -9,105 +8,119 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import get_args
 
-from ray_gossip.errors import SwarmError
-from ray_gossip.swarm.network import sections
+from ray_gossip.errors import RayGossipError, to_masked_printable_line
 from ray_gossip.swarm.network.channel import Channel, MessageKind
-from ray_gossip.swarm.protocol.messages import MalformedMessageError, PartRequest, from_wire, to_wire
+from ray_gossip.swarm.protocol.messages import DownloadRequest, MalformedMessageError, from_wire, to_wire
 from ray_gossip.system.log import suppress_and_log
 
 logger = logging.getLogger(__name__)
 
-_IDLE_S = 5.0  # a receiver keeps an unused channel this long, and a donor for `SILENT_S`
+KEEP_ALIVE = b"waits"  # a donor sends it until its reply is ready
+SILENT_S = 15.0  # either side gives up a reply after so long without a message
+MIN_CHUNK_BYTES = 2**13  # on any link, so many arrive in that time. Fewer do not keep a transfer alive
+
+_REQUEST_KINDS: tuple[type[DownloadRequest], ...] = get_args(DownloadRequest)
+_MAX_REFUSAL_BYTES = 1000
 
 
-class DownloadChannels:
-    """The receiver's channels, at most one to each donor.
+class BadTransferError(Exception):
+    """A donor has refused a request, or its reply is unusable. Another peer may do better."""
 
-    Args:
-        connect: returns a new channel to a donor, or None if libp2p should carry its parts.
+
+class DonorChannel:
+    """The receiver's end. It connects when it is needed, and carries one request at a time.
+
+    Attributes:
+        has_failed: the donor was gone or silent at the latest request.
     """
 
-    def __init__(self, connect: Callable[[str], Awaitable[Channel | None]]) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[Channel]]) -> None:
         self._connect = connect
-        self._openings: dict[str, asyncio.Task[None]] = {}  # by donor. One that has failed is not repeated
-        self._idle: dict[str, tuple[Channel, asyncio.TimerHandle]] = {}
+        self._channel: Channel | None = None
+        self._closing: asyncio.TimerHandle | None = None
+        self.lock = asyncio.Lock()
+        self.has_failed = self.is_far = False
 
-    def open_soon(self, donor: str) -> None:
-        async def open_channel() -> None:
-            if (channel := await self._connect(donor)) is not None:
-                self._keep(donor, channel)
-
-        if donor not in self._openings:
-            self._openings[donor] = asyncio.create_task(open_channel())
-
-    def is_ready(self, donor: str) -> bool:
-        return donor in self._idle
-
-    async def fetch(self, donor: str, request: PartRequest) -> AsyncGenerator[bytes, None]:
-        """Yields the chunks of a part, and ends early if the channel does. Raises a timeout if the donor is silent."""
-        channel, closing = self._idle.pop(donor)
-        closing.cancel()
-        num_missing = request.end - request.begin
+    async def call(self, request: DownloadRequest) -> AsyncGenerator[bytes, None]:
+        """Yields the messages of the reply. Hold `lock`. Raises BadTransferError, ConnectionError or a timeout."""
+        if self._closing is not None:
+            self._closing.cancel()
+        has_ended = False
         try:
-            channel.send(MessageKind.HEADER, to_wire(request))
-            while num_missing > 0 and (chunks := await _receive(channel)):
-                for chunk in chunks:
-                    num_missing -= len(chunk)
-                    yield chunk
+            if (channel := self._channel) is None:
+                channel = self._channel = await asyncio.wait_for(self._connect(), SILENT_S)
+            self.is_far = channel.is_far
+            await _send(channel, MessageKind.HEADER, bytes([_REQUEST_KINDS.index(type(request))]) + to_wire(request))
+            while not has_ended:
+                for kind, payload in await _receive(channel, within_s=SILENT_S):
+                    if kind != MessageKind.VOID:
+                        yield bytes(payload)
+                        continue
+                    has_ended, self.has_failed = True, False
+                    if refusal := bytes(payload[:_MAX_REFUSAL_BYTES]).decode(errors="replace"):
+                        raise BadTransferError(to_masked_printable_line(refusal))
+        except (ConnectionError, asyncio.TimeoutError):
+            self.has_failed = True
+            raise
         finally:
-            if num_missing == 0:
-                self._keep(donor, channel)
-            else:
-                self._close(donor, channel)
+            self._closing = asyncio.get_running_loop().call_later(1.5 * SILENT_S, self.close)  # before the donor does
+            if not has_ended:  # the rest of this reply would precede the next
+                self.close()
 
-    def _keep(self, donor: str, channel: Channel) -> None:
-        self._idle[donor] = channel, asyncio.get_running_loop().call_later(_IDLE_S, self._close, donor, channel)
-
-    def _close(self, donor: str, channel: Channel) -> None:
-        self._idle.pop(donor, None)
-        del self._openings[donor]
-        channel.close()
+    def close(self) -> None:
+        """Makes the donor free its copy of the model. Hold `lock`."""
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None
 
 
-async def serve_parts(channel: Channel, send_part: Callable[[PartRequest], AsyncIterator[bytes]]) -> None:
-    """Answers a receiver's requests, until it closes the channel or falls silent."""
-    errors = (SwarmError, MalformedMessageError, asyncio.TimeoutError)
-    with contextlib.closing(channel), suppress_and_log(logger, "send a part over a direct channel", *errors):
-        while requests := await _receive(channel):
-            async for chunk in send_part(from_wire(PartRequest, requests[0])):
-                channel.send(MessageKind.PART, chunk)
-                await _flush(channel)
+async def answer_requests(channel: Channel, reply: Callable[[DownloadRequest], AsyncGenerator[bytes, None]]) -> None:
+    """Runs the donor's end, until the receiver closes the channel or either side falls silent."""
+    errors = (ConnectionError, asyncio.TimeoutError, MalformedMessageError, IndexError)
+    with contextlib.closing(channel), suppress_and_log(logger, "serve a download any further", *errors):
+        while True:
+            _, wire = (await _receive(channel, within_s=2 * SILENT_S))[0]
+            request: DownloadRequest = from_wire(_REQUEST_KINDS[wire[0]], bytes(wire[1:]))
+            try:
+                async with contextlib.aclosing(reply(request)) as messages:
+                    while message := await asyncio.wait_for(anext(messages, b""), SILENT_S):
+                        await _send(channel, MessageKind.PART, message)
+            except RayGossipError as refusal:
+                message = (str(refusal) or type(refusal).__name__).encode(errors="replace")
+            await _send(channel, MessageKind.VOID, message)
 
 
-async def _receive(channel: Channel) -> list[bytes]:
-    """Returns the next messages, or none if the channel has ended."""
+async def _receive(channel: Channel, *, within_s: float) -> list[tuple[int, memoryview]]:
     loop = asyncio.get_running_loop()
     while True:
+        await _wait_for_socket(channel, loop.add_reader, loop.remove_reader, within_s)
         try:
             if messages := channel.receive():
-                return [bytes(payload) for _, payload in messages]
+                return messages
         except OSError as error:
-            logger.debug("the channel of a download has ended: %r", error)
-            return []
-        await _wait_for_socket(channel, loop.add_reader, loop.remove_reader)
+            raise ConnectionError(error) from None
 
 
-async def _flush(channel: Channel) -> None:
+async def _send(channel: Channel, kind: MessageKind, payload: bytes) -> None:
     loop = asyncio.get_running_loop()
+    channel.send(kind, payload)
     while channel.unsent:
         bytes_before = channel.bytes_sent
-        await _wait_for_socket(channel, loop.add_writer, loop.remove_writer)
+        await _wait_for_socket(channel, loop.add_writer, loop.remove_writer, 2 * SILENT_S)
         channel.flush()
         if channel.bytes_sent == bytes_before:  # a socket that is ready and takes nothing has ended
-            raise SwarmError("the receiver has closed the channel")
+            raise ConnectionError("the other end has closed the channel")
 
 
-async def _wait_for_socket(channel: Channel, watch: Callable[..., None], unwatch: Callable[[int], object]) -> None:
+async def _wait_for_socket(
+    channel: Channel, watch: Callable[..., None], unwatch: Callable[[int], object], within_s: float
+) -> None:
     is_ready = asyncio.Event()
     watch(channel.fileno(), is_ready.set)
     try:
-        await asyncio.wait_for(is_ready.wait(), sections.SILENT_S)
+        await asyncio.wait_for(is_ready.wait(), within_s)
     finally:
         unwatch(channel.fileno())

@@ -11,29 +11,27 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from functools import partial
+from typing import TypeVar
 
 import torch
-from hivemind.p2p import P2PHandlerError
-from hivemind.proto.averaging_pb2 import DownloadData, JoinRequest
 from torch import Tensor
 
 from ray_gossip.swarm.codec.layouts import can_hold
 from ray_gossip.swarm.codec.quantization import BlockLayout
-from ray_gossip.swarm.network import sections
-from ray_gossip.swarm.network.download_channels import DownloadChannels
-from ray_gossip.swarm.network.messenger import GONE
-from ray_gossip.swarm.network.sections import KEEP_ALIVE, MIN_CHUNK_BYTES, Section
+from ray_gossip.swarm.network.channel import Channel
+from ray_gossip.swarm.network.download_channels import MIN_CHUNK_BYTES, BadTransferError, DonorChannel
+from ray_gossip.swarm.network.sections import Section
 from ray_gossip.swarm.protocol.messages import (
     AnswerInfo,
     AnswerList,
     AnswersRequest,
+    DownloadRequest,
     MalformedMessageError,
     PartRequest,
     SectionName,
     from_wire,
-    to_wire,
 )
 from ray_gossip.system.log import suppress_and_log
 
@@ -41,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 MAX_DONORS = 16  # each shares its link among its groupmates, so only a whole group fills the receiver's
 _MIN_PART_BYTES, _FIRST_PART_BYTES = 2**14, 2**16
-_PART_S = 1.0  # a part should take this long, because each costs a round trip or two
+_PART_S = 1.0  # a part should take this long, because each costs a round trip
 _FAR_PART_S = 4.0  # the same on the channel to a far donor
 _MAX_REPLY_S = 600.0  # for a donor's copy, or for the end of its round
 _MAX_BATCH_BYTES = 2**26  # of answers that are in memory at once, unless one is larger
@@ -49,11 +47,7 @@ _MAX_BATCH_BYTES = 2**26  # of answers that are in memory at once, unless one is
 _Reply = TypeVar("_Reply")
 
 
-class BadTransferError(Exception):
-    """What a donor has sent is corrupt or unusable. Another peer may do better."""
-
-
-TRANSFER_ERRORS = (*GONE, asyncio.TimeoutError, EOFError, BadTransferError)
+TRANSFER_ERRORS = (ConnectionError, asyncio.TimeoutError, BadTransferError)
 
 
 class Download:
@@ -78,58 +72,60 @@ class Downloader:
     """Calls the `Donor` of other peers.
 
     Args:
-        stub: returns the RPC stub for a peer id.
-        channels: carry the parts from far donors. All else travels over libp2p.
+        connect: returns a new channel to a peer id. It raises ConnectionError.
     """
 
-    def __init__(self, stub: Callable[[str], Any], layout: BlockLayout, channels: DownloadChannels) -> None:
-        self.stub = stub
-        self._channels = channels
+    def __init__(self, connect: Callable[[str], Awaitable[Channel]], layout: BlockLayout) -> None:
+        self._connect = connect
         self.layout = layout
+        self._channels: dict[str, DonorChannel] = {}
         self._part_bytes: dict[str, int] = {}  # by donor
-        self._failed = set[str]()  # donors whose latest transfer has failed. They are asked last
 
-    async def ask(self, donor: str, method: str, request: NamedTuple, form: type[_Reply]) -> _Reply:
+    async def ask(self, donor: str, request: DownloadRequest, form: type[_Reply]) -> _Reply:
         """Returns a donor's reply. Raises one of `TRANSFER_ERRORS`."""
         # No outer `wait_for`: before Python 3.12, nested ones can lose a timeout.
-        deadline = time.monotonic() + _MAX_REPLY_S
-        with self._record_outcome(donor):
-            async with self._open_stream(donor, method, request) as stream:
-                while (reply := await _next_message(stream)) == KEEP_ALIVE:
-                    if time.monotonic() > deadline:
-                        raise asyncio.TimeoutError("it has not answered in time")
-        if not reply:
-            raise BadTransferError("it does not share its model yet")
+        deadline, channel, reply = time.monotonic() + _MAX_REPLY_S, self._channel_to(donor), b""
+        async with channel.lock, contextlib.aclosing(channel.call(request)) as messages:
+            async for message in messages:
+                reply = message  # the last one; the others keep the channel alive
+                if time.monotonic() > deadline:
+                    raise asyncio.TimeoutError("it has not answered in time")
         try:
             return from_wire(form, reply)
         except MalformedMessageError as error:
             raise BadTransferError(f"its reply is invalid: {error}") from None
 
+    async def release(self, donor: str) -> None:
+        """Lets a donor free its copy of the model."""
+        async with (channel := self._channel_to(donor)).lock:
+            channel.close()
+
     async def fill(self, download: Download, donors: Sequence[str]) -> None:
         """Fetches all that a download lacks. Raises one of `TRANSFER_ERRORS` once all donors have failed."""
-        left = sorted(donors, key=self._failed.__contains__)
+        left = sorted(donors, key=self._has_failed)
         errors: list[Exception] = [BadTransferError("no other peer was found")]
 
         async def fetch_from(donor: str, num_donors: int) -> None:
             try:
                 while download.missing:
-                    await self._fetch_part(download, donor, num_donors)
+                    async with self._channel_to(donor).lock:
+                        await self._fetch_part(download, donor, num_donors)
             except TRANSFER_ERRORS as error:
                 logger.info("could not download %s from %s: %r", download.name, donor, error)
                 left.remove(donor)
                 errors.append(error)
 
         while download.missing and left:
-            chosen = [each for each in left if each not in self._failed][:MAX_DONORS] or left[:MAX_DONORS]
+            chosen = [each for each in left if not self._has_failed(each)][:MAX_DONORS] or left[:MAX_DONORS]
             await asyncio.gather(*(fetch_from(donor, len(chosen)) for donor in chosen))
         if download.missing:
             raise errors[-1]
 
     async def list_answers(self, donors: Sequence[str], request: AnswersRequest) -> Sequence[AnswerInfo] | None:
         """Returns the answers that follow a reference, or None if no donor has them."""
-        for donor in sorted(donors, key=self._failed.__contains__):
+        for donor in sorted(donors, key=self._has_failed):
             with suppress_and_log(logger, f"list the means of {donor}", *TRANSFER_ERRORS):
-                (answers,) = await self.ask(donor, "rpc_list_answers", request, AnswerList)
+                (answers,) = await self.ask(donor, request, AnswerList)
                 if answers is not None:
                     self._check_answers(answers, request.reference_id)
                     return answers
@@ -156,70 +152,30 @@ class Downloader:
             reference_id = answer.plan.reference_id
 
     async def _fetch_part(self, download: Download, donor: str, num_donors: int) -> None:
+        if not download.missing:  # others have taken the rest while this donor was busy
+            return
         max_bytes, began_at = self._part_bytes.pop(donor, _FIRST_PART_BYTES), time.monotonic()
         part = rest = download.take_part(max_bytes, num_donors=num_donors)
-        request = PartRequest(download.name, part.start, part.stop, download.position)
-        is_far = self._channels.is_ready(donor)
-        fetch = self._channels.fetch if is_far else self._fetch_through_daemon
+        request, channel = PartRequest(download.name, part.start, part.stop, download.position), self._channel_to(donor)
         try:
-            with self._record_outcome(donor):
-                async with contextlib.aclosing(fetch(donor, request)) as chunks:
-                    async for chunk in chunks:
-                        if not min(len(rest), MIN_CHUNK_BYTES) <= len(chunk) <= len(rest):
-                            raise BadTransferError(f"it has sent {len(chunk):,} bytes where {len(rest):,} were due")
-                        download.section.write(rest.start, chunk)
-                        rest = rest[len(chunk) :]
+            async with contextlib.aclosing(channel.call(request)) as chunks:
+                async for chunk in chunks:
+                    if not min(len(rest), MIN_CHUNK_BYTES) <= len(chunk) <= len(rest) or not chunk:
+                        raise BadTransferError(f"it has sent {len(chunk):,} bytes where {len(rest):,} were due")
+                    download.section.write(rest.start, chunk)
+                    rest = rest[len(chunk) :]
+            if rest:
+                raise BadTransferError("the transfer ended early")
         finally:
             if rest:
                 download.missing.appendleft(rest)
 
-        bytes_per_s = (len(part) - len(rest)) / (time.monotonic() - began_at)
-        fitting_bytes = int(bytes_per_s * (_FAR_PART_S if is_far else _PART_S))
-        self._part_bytes[donor] = max(_FIRST_PART_BYTES, fitting_bytes)
-        if sum(map(len, download.missing)) > num_donors * self._part_bytes[donor]:  # it takes over a second more
-            self._channels.open_soon(donor)
+        bytes_per_s, part_s = len(part) / (time.monotonic() - began_at), _FAR_PART_S if channel.is_far else _PART_S
+        self._part_bytes[donor] = max(_FIRST_PART_BYTES, int(bytes_per_s * part_s))
 
-    async def _fetch_through_daemon(self, donor: str, request: PartRequest) -> AsyncGenerator[bytes, None]:
-        num_missing = request.end - request.begin
-        async with self._open_stream(donor, "rpc_download_part", request) as stream:
-            while num_missing > 0:
-                chunk = await _next_message(stream)
-                num_missing -= len(chunk)
-                yield chunk
+    def _channel_to(self, donor: str) -> DonorChannel:
+        return self._channels.setdefault(donor, DonorChannel(partial(self._connect, donor)))
 
-    @contextlib.asynccontextmanager
-    async def _open_stream(
-        self, donor: str, method: str, request: NamedTuple
-    ) -> AsyncIterator[AsyncIterator[DownloadData]]:
-        opening = getattr(self.stub(donor), method)(JoinRequest(gather=to_wire(request)))
-        stream = await asyncio.wait_for(opening, sections.SILENT_S)
-        try:
-            yield stream
-        finally:
-            if not stream.ag_running:  # a second cancellation has overtaken the first, which will end it
-                await stream.aclose()
-
-    @contextlib.contextmanager
-    def _record_outcome(self, donor: str) -> Iterator[None]:
-        try:
-            yield
-        except TRANSFER_ERRORS as error:
-            if not isinstance(error, P2PHandlerError):  # a refusal comes at once, and costs no time
-                self._failed.add(donor)
-            raise
-        self._failed.discard(donor)
-
-
-def describe_download_error(error: BaseException) -> str:
-    text = str(error) or "it has stopped answering"
-    if isinstance(error, P2PHandlerError):
-        return text.partition(": ")[2] or text  # drops the prefix that names the callee
-    return "could not be reached" if isinstance(error, GONE) else text
-
-
-async def _next_message(stream: AsyncIterator[DownloadData]) -> bytes:
-    try:
-        content: bytes = (await asyncio.wait_for(anext(stream), sections.SILENT_S)).metadata
-    except StopAsyncIteration:
-        raise EOFError("the transfer ended early") from None
-    return content
+    def _has_failed(self, donor: str) -> bool:
+        """Such a donor is asked last."""
+        return self._channel_to(donor).has_failed

@@ -3,8 +3,8 @@
     channel ◄─► socket pair ◄─► link thread: uplink and delay ─► ◄─► the real connection
                                              downlink ◄─
 
-A channel still sees a plain socket, so rounds measure the link as they would a real one. Calls through libp2p have no
-socket of their own: they wait until as many bytes have passed the same link.
+A channel still sees a plain socket, so rounds measure the link as they would a real one. Calls through libp2p are
+small, so they get only its latency.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ import math
 import os
 import select
 import socket
+import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ray_gossip.swarm.network.shaper import PIECE_S, Flow, Shaper
@@ -86,7 +86,6 @@ class EmulatedLink:
         self._downlink = Shaper(mbit_per_s, burst_s=PIECE_S)
         self._pipes: dict[int, _Pipe] = {}  # by the descriptor of the source
         self._active = set[_Pipe]()  # those that have bytes to move
-        self._transfers: dict[Flow, Future[None]] = {}
         self._jobs = deque[Callable[[], None]]()  # of other threads
         self._is_closed = False
         self._wakeup = os.eventfd(0)
@@ -108,19 +107,12 @@ class EmulatedLink:
         self._submit(add)
         return near
 
-    async def send(self, num_bytes: int) -> None:
-        """Waits until so many bytes have left. The caller adds the latency, which a stream has only once."""
-        await self._transfer(Flow(self._uplink), num_bytes, time.monotonic())
-
-    async def receive(self, num_bytes: int, *, since: float) -> None:
-        """Waits until so many bytes have come in, if they began to at the time `since`."""
-        await self._transfer(Flow(self._downlink), num_bytes, since)
-
     async def drain(self, *, within_s: float) -> None:
         """Waits until the link is empty. The kernel delivers the last bytes of a process that ends; a thread cannot."""
         deadline = time.monotonic() + within_s
-        await self.send(0)  # after that, the thread has seen all that was written
-        while self._active and time.monotonic() < deadline:
+        has_looked = threading.Event()  # at all that was written
+        self._submit(has_looked.set)
+        while (not has_looked.is_set() or self._active) and time.monotonic() < deadline:
             await asyncio.sleep(_DRAIN_POLL_S)
 
     def close(self) -> None:
@@ -131,8 +123,7 @@ class EmulatedLink:
         next_at = math.inf
         while not self._is_closed:
             self._wait_until(next_at)
-            times = [*map(self._advance_pipe, list(self._active)), *map(self._advance_transfer, list(self._transfers))]
-            next_at = min(times, default=math.inf)
+            next_at = min(map(self._advance_pipe, list(self._active)), default=math.inf)
 
         for pipe in self._pipes.values():
             pipe.source.close()
@@ -143,30 +134,20 @@ class EmulatedLink:
         self._jobs.append(job)
         os.eventfd_write(self._wakeup, 1)
 
-    async def _transfer(self, flow: Flow, num_bytes: int, since: float) -> None:
-        done = Future[None]()
-        done.set_running_or_notify_cancel()  # so that it cannot be cancelled
-
-        def add() -> None:
-            flow.put(bytes(num_bytes), since)
-            self._transfers[flow] = done
-
-        self._submit(add)
-        await asyncio.wrap_future(done)
-
     def _wait_until(self, deadline: float) -> None:
         """Waits for the deadline, a socket or a job."""
         left_s = deadline - time.monotonic()
         if 0 < left_s < math.inf:  # epoll would round the time up to a millisecond
             select.select([self._epoll], [], [], left_s)
 
-        for file, mask in self._epoll.poll(None if left_s == math.inf else 0):
-            if file == self._wakeup:
-                for _ in range(os.eventfd_read(file)):
-                    self._jobs.popleft()()
-            elif mask != select.EPOLLOUT:  # a pipe that waits for room is active already
+        events = dict(self._epoll.poll(None if left_s == math.inf else 0))
+        num_jobs = os.eventfd_read(self._wakeup) if events.pop(self._wakeup, 0) else 0
+        for file, mask in events.items():
+            if mask != select.EPOLLOUT:  # a pipe that waits for room is active already
                 self._pipes[file].is_readable = True
                 self._active.add(self._pipes[file])
+        for _ in range(num_jobs):
+            self._jobs.popleft()()
 
     def _advance_pipe(self, pipe: _Pipe) -> float:
         if pipe not in self._active:  # the opposite pipe has just closed it
@@ -184,16 +165,9 @@ class EmulatedLink:
             self._active.remove(pipe)
         return next_at
 
-    def _advance_transfer(self, flow: Flow) -> float:
-        while (piece := flow.peek(time.monotonic())) is not None:
-            flow.remove(len(piece))
-        if not flow.num_bytes:
-            self._transfers.pop(flow).set_result(None)
-        return flow.next_at
-
 
 class EmulatedStub:
-    """Wraps the RPC stub of another peer, so that its calls pass this peer's link. Replies get the same latency."""
+    """Wraps the RPC stub of another peer, so that its calls and their replies get this peer's latency."""
 
     def __init__(self, stub: Any, link: EmulatedLink) -> None:
         self._stub = stub
@@ -201,18 +175,9 @@ class EmulatedStub:
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         async def call(request: Any, **options: Any) -> Any:
-            await self._link.send(request.ByteSize())
             await asyncio.sleep(self._link.latency_s)
             reply = await getattr(self._stub, name)(request, **options)
             await asyncio.sleep(self._link.latency_s)
-            return self._receive_stream(reply) if isinstance(reply, AsyncGenerator) else reply
+            return reply
 
         return call
-
-    async def _receive_stream(self, messages: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
-        async with contextlib.aclosing(messages):
-            since = time.monotonic()
-            async for message in messages:
-                await self._link.receive(message.ByteSize(), since=since)
-                since = time.monotonic()
-                yield message

@@ -21,7 +21,7 @@ import time
 import traceback
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -70,7 +70,6 @@ from ray_gossip.swarm.network.dht import (
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
 from ray_gossip.swarm.network.donor import Answer, Donor
-from ray_gossip.swarm.network.download_channels import DownloadChannels, serve_parts
 from ray_gossip.swarm.network.downloader import Downloader
 from ray_gossip.swarm.network.emulated_link import EmulatedLink, EmulatedStub
 from ray_gossip.swarm.network.gradient_rounds import GradientRoundRunner
@@ -295,9 +294,6 @@ class NetworkServer(Commands):
         await self._messenger.flush(within_s=_SHUTDOWN_S)
         await self._connections.drain(within_s=_SHUTDOWN_S)
 
-    async def enable_model_downloads(self) -> None:
-        self._donor.shares_state = True
-
     async def download(
         self, donors: Sequence[str], unaveraged_digest: str, axis: int | None
     ) -> StateTransfer | FailedDownload:
@@ -428,7 +424,7 @@ class NetworkServer(Commands):
             private_address=self._private_address,
             group_size=gossip.resolved_group_size,
             count_peers=lambda: max(self._settings.num_peers, len(self._membership.view.present)),
-            serve_download=lambda peer_id, channel: serve_parts(channel, partial(self._donor.send_part, peer_id)),
+            serve_download=lambda peer_id, channel: self._donor.serve(peer_id, channel),
             poller=Poller(self._membership.own.peer_id, ThreadPoolExecutor(_MAX_THREADS, "all-reduce")),
             emulated_link=self._emulated_link,
         )
@@ -476,7 +472,6 @@ class NetworkServer(Commands):
             connections=connections,
             matchmaking=matchmaking,
             external=self._external_records if self._settings.has_driver else None,
-            donor=self._donor,
         )
         await averager.add_p2p_handlers(self._p2p, namespace=run_id)
         await connections.start()
@@ -492,8 +487,7 @@ class NetworkServer(Commands):
             self._protocol, answers, layout, layout_digest=self._shape.layout, request_model=self._request_model
         )
 
-        channels = DownloadChannels(self._connections.connect_for_download)
-        self._downloader = Downloader(self._rpc_stub_for_peer, layout, channels)
+        self._downloader = Downloader(self._connections.connect_for_download, layout)
         self._catch_up = CatchUp(
             self._membership,
             self._messenger,
@@ -606,7 +600,7 @@ class NetworkServer(Commands):
         except pickle.UnpicklingError:  # tensors of a library that this process does not have
             future.set_exception(SwarmError("its model or optimizer holds objects that are not plain tensors"))
         except Exception as error:  # the joining peer shows it
-            future.set_exception(error)
+            future.set_exception(SwarmError(str(error)))
 
     # ---- health ---------------------------------------------------------------------------------------------------
 
@@ -614,7 +608,7 @@ class NetworkServer(Commands):
         while True:
             self._rounds.request_heartbeat()
             own = self._membership.own
-            if (is_donating := self._donor.drop_idle_receivers()) != own.is_donating and not own.left:
+            if (is_donating := self._donor.is_donating) != own.is_donating and not own.left:
                 self._membership.update(is_donating=is_donating)
                 self._messenger.advance()
             if refusals := self._transport.take_refusals():  # a stranger may retry many times

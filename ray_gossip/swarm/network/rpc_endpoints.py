@@ -7,21 +7,13 @@ from typing import AsyncIterator  # noqa: UP035 - hivemind recognises a streamin
 
 from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PContext, ServicerBase
-from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, JoinRequest, MessageFromLeader
+from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer, unpack_record_batch
 from ray_gossip.swarm.network.connections import ConnectionPool
-from ray_gossip.swarm.network.donor import Donor
 from ray_gossip.swarm.network.messenger import Messenger
 from ray_gossip.swarm.network.reachability import Reachability
-from ray_gossip.swarm.protocol.messages import (
-    AnswersRequest,
-    CallBackRequest,
-    OfferRequest,
-    PartRequest,
-    from_wire,
-    to_wire,
-)
+from ray_gossip.swarm.protocol.messages import CallBackRequest, from_wire, to_wire
 
 
 @dataclass(kw_only=True, eq=False)
@@ -32,7 +24,6 @@ class GossipAverager(ServicerBase):
     connections: ConnectionPool
     matchmaking: Matchmaking
     external: ExternalRecordBuffer | None  # None if the swarm has no driver
-    donor: Donor
     reachability: Reachability
 
     async def rpc_packet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
@@ -41,7 +32,7 @@ class GossipAverager(ServicerBase):
         return MessageFromLeader(code=NO_CODE)
 
     async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """Offers a direct connection to a groupmate."""
+        """Offers a connection for rounds or for a download."""
         return await self.connections.handle_connect_request(request, context.remote_id.to_base58())
 
     async def rpc_call_back(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
@@ -53,34 +44,6 @@ class GossipAverager(ServicerBase):
         """Serves hivemind's matchmaking, for `gossip.schedule=hivemind`."""
         async for message in self.matchmaking.rpc_join_group(request, context):
             yield message
-
-    async def rpc_download_state(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
-        """Offers this peer's model."""
-        wanted = from_wire(OfferRequest, request.gather) if request.gather else OfferRequest()
-        async for message in self.donor.offer(context.remote_id.to_base58(), wanted):
-            yield await self._pass_emulated_link(message)
-
-    async def rpc_list_answers(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
-        """Describes the answers that a peer has missed."""
-        wanted = from_wire(AnswersRequest, request.gather)
-        async for message in self.donor.list_answers(context.remote_id.to_base58(), wanted):
-            yield await self._pass_emulated_link(message)
-
-    async def rpc_download_part(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
-        """Streams a part of the offered model, or of those answers."""
-        wanted = from_wire(PartRequest, request.gather)
-        async for message in self.donor.send_part(context.remote_id.to_base58(), wanted):
-            yield await self._pass_emulated_link(message)
-
-    async def rpc_release_state(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """Frees the offered model."""
-        self.donor.release(context.remote_id.to_base58())
-        return MessageFromLeader(code=NO_CODE)
-
-    async def _pass_emulated_link(self, message: bytes) -> DownloadData:
-        if self.connections.emulated_link is not None:
-            await self.connections.emulated_link.send(len(message))
-        return DownloadData(metadata=message)
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Accepts records of an external peer for the driver."""

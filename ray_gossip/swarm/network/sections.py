@@ -12,10 +12,6 @@ from ray_gossip.state.tensors.shard import Concatenation
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.protocol.messages import SectionName
 
-KEEP_ALIVE = b"waits"  # a donor sends it until its reply is ready
-SILENT_S = 15.0  # either side gives up a transfer after so long without a message
-MIN_CHUNK_BYTES = 2**13  # on any link, so many arrive in that time. Fewer do not keep a transfer alive
-
 
 class Section:
     """The bytes of tensors in host memory, in row-major order. Writing needs contiguous tensors."""

@@ -16,20 +16,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import torch
-from hivemind.proto.averaging_pb2 import JoinRequest
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.link.ipc import FailedDownload, StateTransfer
-from ray_gossip.swarm.network.downloader import (
-    MAX_DONORS,
-    TRANSFER_ERRORS,
-    BadTransferError,
-    Download,
-    Downloader,
-    describe_download_error,
-)
+from ray_gossip.swarm.network.download_channels import BadTransferError
+from ray_gossip.swarm.network.downloader import MAX_DONORS, TRANSFER_ERRORS, Download, Downloader
 from ray_gossip.swarm.network.sections import Section, split_into_sections
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, SectionName, TensorInfo, TransferHeader
@@ -41,7 +34,6 @@ logger = logging.getLogger(__name__)
 
 _CURRENT_ATTEMPTS = 3  # donors to ask for a current model before an old one is accepted
 _GROUPMATES_S = 2.0  # for the offers of further donors, beyond twice the time of the first
-_RELEASE_S = 1.0
 _QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # not plain numbers
 
 
@@ -101,7 +93,7 @@ class ModelDownload:
                 model = await self._try_donors(asked)
             return model
         finally:
-            await asyncio.gather(*map(self._release, {*self.donors}))
+            await asyncio.gather(*map(self._downloader.release, {*self.donors}))
 
     async def _try_donors(self, asked: Sequence[str]) -> StateTransfer | FailedDownload:
         why = "no other peer was found"
@@ -113,7 +105,8 @@ class ModelDownload:
             except SwarmError as error:
                 why, others[peer_id] = str(error), error
             except TRANSFER_ERRORS as error:
-                why = describe_download_error(error)
+                why = "could not be reached" if isinstance(error, ConnectionError) else str(error)
+                why = why or "it has stopped answering"
                 logger.info("could not download the model of %s: %r", peer_id, error)
 
         if others and others.keys() == {*asked}:
@@ -145,7 +138,7 @@ class ModelDownload:
         )
 
     async def _ask_for_offer(self, donor: str, request: OfferRequest) -> TransferHeader:
-        header = await self._downloader.ask(donor, "rpc_download_state", request, TransferHeader)
+        header = await self._downloader.ask(donor, request, TransferHeader)
         self.donors.append(donor)
 
         size, theirs = len(self._own_state), header.num_elements
@@ -161,10 +154,6 @@ class ModelDownload:
         if header.basis_bytes > self._own_state.nbytes:
             raise BadTransferError("its basis is larger than its model")
         return header
-
-    async def _release(self, donor: str) -> None:
-        with suppress_and_log(logger, f"release the model of {donor}", *TRANSFER_ERRORS):  # it expires by itself
-            await self._downloader.stub(donor).rpc_release_state(JoinRequest(), timeout=_RELEASE_S)
 
     # ---- the sections ---------------------------------------------------------------------------------------------
 

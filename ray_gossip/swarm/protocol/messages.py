@@ -285,6 +285,8 @@ class PartRequest(NamedTuple):
     position: AnswersRequest  # the reference that the parameters must be, or that the answers follow
 
 
+DownloadRequest = OfferRequest | AnswersRequest | PartRequest
+
 _Form = TypeVar("_Form")
 
 

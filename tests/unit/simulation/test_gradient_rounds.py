@@ -39,7 +39,7 @@ def assert_one_model(training):
 
 
 def has_downloaded_model(trainer):
-    return trainer.calls["download_state"] > 0
+    return trainer.calls["OfferRequest"] > 0
 
 
 def group_sizes(trainers):
@@ -118,7 +118,7 @@ def test_members_of_a_split_round_get_its_mean_from_the_others(seed):
             training.run(3)
     training.run(4)
     assert_one_model(training)
-    assert any(each.calls["download_part"] for each in trainers)
+    assert any(each.calls["PartRequest"] for each in trainers)
     assert not any(map(has_downloaded_model, trainers))
     assert group_sizes(trainers) == {3}
 

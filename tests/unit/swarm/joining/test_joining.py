@@ -62,6 +62,9 @@ class Models:
         self.values = torch.zeros(0)
         self.num_taken = 0
 
+    def copy_for_transfer(self, wanted):
+        raise AssertionError("nobody downloads")
+
     def unaveraged_digest(self):
         return ""
 
@@ -82,7 +85,6 @@ def test_initial_model_comes_from_next_peer_if_donor_dies(others):
     given = StateTransfer(local_step=0, state=torch.zeros(0))
     after_death = MembershipView((*others, own))
     answers = [
-        "done",
         MembershipView((first, *others, own)),
         "done",
         after_death,
@@ -110,7 +112,7 @@ def test_join_times_out_if_network_process_does_not_answer(answers, error):
 
 def test_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
-    network = ScriptedNetwork("done", MembershipView((own, other)), "done", "done")
+    network = ScriptedNetwork(MembershipView((own, other)), "done", "done")
     network.lost_initial_peers = frozenset({1, 2})  # peer 1 had joined before it was lost
     entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0)
     assert not network.notices
@@ -118,7 +120,7 @@ def test_initial_peer_does_not_wait_for_lost_peers():
 
 def join_with_own_model(*, own_step, before, after):
     """Joins a swarm whose progress is `before` at first, and `after` when this peer is ready."""
-    network = ScriptedNetwork(MembershipView((member("B", 1),)), before, "shared", after, "joined")
+    network = ScriptedNetwork(MembershipView((member("B", 1),)), before, after, "joined")
     return entry(network, Models()).join_running_swarm(own_step=own_step)
 
 
@@ -163,7 +165,7 @@ def test_join_fails_when_no_other_peer_is_present():
 def test_peer_starting_swarm_does_not_load_model_from_peer_that_is_still_joining():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
     models = Models()
-    network = ScriptedNetwork("done", MembershipView((joining_peer, own)), "done", "done")
+    network = ScriptedNetwork(MembershipView((joining_peer, own)), "done", "done")
     entry(network, models, peer_index=2).start_swarm(num_initial_peers=2, local_step=0)
     assert models.num_taken == 0
 

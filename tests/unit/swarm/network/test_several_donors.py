@@ -6,9 +6,8 @@ import torch
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, ModelOrigin
-from tests.unit.asynchronous import asynchronous
 from tests.unit.swarm.codec.test_codec import Swarm
-from tests.unit.swarm.network.local_donors import RECEIVER, DonorStub, download, downloader_for
+from tests.unit.swarm.network.local_donors import RECEIVER, DonorStub, download, downloader_for, run
 
 SIZE = 150_001
 IDS = ("0", "1", "2")
@@ -89,22 +88,23 @@ def test_one_groupmate_with_wrong_bytes_does_not_prevent_the_download(rounds):
 
 
 @pytest.mark.parametrize("dies_after_bytes", [0, 10_000, 10**9])
-@asynchronous
-async def test_peer_gets_each_missed_answer_once_and_no_model(rounds, dies_after_bytes):
+def test_peer_gets_each_missed_answer_once_and_no_model(rounds, dies_after_bytes):
     stubs, missed = rounds.donors(), rounds.answers[1:]
     stubs[0].dies_after_bytes = dies_after_bytes
-    downloader = downloader_for(*stubs)
-    listed = await downloader.list_answers(IDS, AnswersRequest(0, rounds.models[0].origin.reference_id))
-    assert [*listed] == [answer for answer, _ in missed]
 
-    arrived = torch.cat([content async for _, content in downloader.fetch_answers(IDS, 0, listed)])
+    async def fetch(downloader):
+        listed = await downloader.list_answers(IDS, AnswersRequest(0, rounds.models[0].origin.reference_id))
+        assert [*listed] == [answer for answer, _ in missed]
+        return torch.cat([content async for _, content in downloader.fetch_answers(IDS, 0, listed)])
+
+    arrived = run(fetch(downloader_for(*stubs)), stubs)
     assert torch.equal(arrived, torch.cat([torch.from_numpy(content) for _, content in missed]))
     assert sum(stub.sent_bytes.total() for stub in stubs) == len(arrived)
 
 
-@asynchronous
-async def test_no_answers_follow_an_unknown_reference(rounds):
-    assert await downloader_for(*rounds.donors()).list_answers(IDS, AnswersRequest(0, 12345)) is None
+def test_no_answers_follow_an_unknown_reference(rounds):
+    stubs = rounds.donors()
+    assert run(downloader_for(*stubs).list_answers(IDS, AnswersRequest(0, 12345)), stubs) is None
 
 
 def test_offer_keeps_the_latest_answer_if_the_trainer_has_yet_to_apply_some(rounds):

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import gc
+import asyncio
 import threading
 import time
 import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -21,11 +20,12 @@ from ray_gossip.state.tensors.tensor_memory import is_finite
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.joining.snapshot import Snapshot, unaveraged_tensors_digest
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
-from ray_gossip.swarm.network import sections
-from ray_gossip.swarm.protocol.messages import OfferRequest
+from ray_gossip.swarm.network import download_channels
+from ray_gossip.swarm.network.download_channels import DonorChannel
+from ray_gossip.swarm.protocol.messages import OfferRequest, TransferHeader
 from ray_gossip.system import usage
 from tests.unit.asynchronous import asynchronous
-from tests.unit.swarm.network.local_donors import RECEIVER, DonorStub, ScriptedStub, download, downloader_for
+from tests.unit.swarm.network.local_donors import DonorStub, ScriptedStub, download, downloader_for
 
 REST = {
     "mask": torch.full((3, 3), -torch.inf).triu(1),
@@ -106,7 +106,10 @@ def test_damaged_model_is_rejected_and_comes_from_next_donor(alter, reason):
 
 @asynchronous
 async def test_offer_of_large_model_is_only_a_small_header():
-    messages = [each async for each in DonorStub(a_model(1_000_000)).donor.offer(RECEIVER, OfferRequest())]
+    channel = DonorChannel((stub := DonorStub(a_model(1_000_000))).connect)
+    messages = [each async for each in channel.call(OfferRequest())]
+    channel.close()
+    await stub.serving.pop()
     assert 0 < sum(map(len, messages)) < 1000
 
 
@@ -117,10 +120,12 @@ def test_model_with_different_layout_or_size_is_rejected() -> None:
         download(DonorStub(a_model(10)), own_state=torch.zeros(11))
 
 
-def test_donor_without_the_swarms_model_sends_nothing():
-    stub = DonorStub(a_model(10))
-    stub.donor.shares_state = False
-    assert download(stub) == "it does not share its model yet"
+def test_refusal_reaches_the_receiver_as_one_printable_line():
+    model = Future()
+    model.set_exception(SwarmError("it does not share\nits model \x1b[2J yet"))
+    reason = download(DonorStub(model, BlockLayout(10, 10)))
+    assert reason.startswith("it does not share")
+    assert reason.isprintable()
 
 
 def test_stalled_donor_is_the_last_choice():
@@ -140,19 +145,14 @@ def test_next_donor_continues_an_equal_model():
 
 @pytest.fixture
 def short_silence(monkeypatch):
-    monkeypatch.setattr(sections, "SILENT_S", 0.5)
+    monkeypatch.setattr(download_channels, "SILENT_S", 0.5)
 
 
 @pytest.mark.thorough
 @pytest.mark.usefixtures("short_silence")
 def test_slow_transfer_succeeds_and_stalled_transfer_times_out():
     stub = DonorStub(a_model(32_768))
-
-    def delay_s(chunk):
-        stub.donor.drop_idle_receivers()
-        return 0.1  # 16 chunks take 1.6 s, which is also longer than an unused copy lasts
-
-    stub.delay_s = delay_s
+    stub.delay_s = lambda chunk: 0.1  # 16 chunks take 1.6 s, which is also longer than an unused copy lasts
     assert torch.equal(download(stub).state, stub.model.state)
     stub.delay_s = lambda chunk: 60.0
     assert download(stub) == "it has stopped answering"
@@ -186,7 +186,7 @@ def test_transfer_times_out_when_donor_never_finishes_copying(monkeypatch: pytes
     def copying():
         began = time.monotonic()
         while time.monotonic() - began < 2.0:
-            yield sections.KEEP_ALIVE
+            yield download_channels.KEEP_ALIVE
 
     for _ in range(10):
         assert download(ScriptedStub(copying())) == "it has not answered in time"
@@ -200,22 +200,25 @@ def test_transfer_times_out_quickly_when_donor_training_process_is_suspended():
     assert time.monotonic() - started < 5.0
 
 
+@pytest.mark.usefixtures("short_silence")
 @pytest.mark.parametrize("is_cut_off", [False, True])
-def test_donor_frees_its_copy_after_a_download(monkeypatch, is_cut_off):
+@asynchronous
+async def test_donor_frees_its_copy_after_a_download(is_cut_off):
     values = torch.ones(100_000).numpy().copy()  # every view of the state keeps this array alive
     stub, copy = DonorStub(StateTransfer(local_step=1, state=torch.from_numpy(values))), weakref.ref(values)
-    if is_cut_off:
-        stub.dies_after_bytes = 1
-    download(stub)
+    downloader = downloader_for(stub)
+    await downloader.ask("0", OfferRequest(), TransferHeader)
     del values, stub.model
+    assert copy() is not None
 
     if is_cut_off:
-        assert copy() is not None
-        later = time.monotonic() + 2 * sections.SILENT_S
-        monkeypatch.setattr("ray_gossip.swarm.network.donor.time", SimpleNamespace(monotonic=lambda: later))
-        assert not stub.donor.drop_idle_receivers()
-        gc.collect()  # the receiver's errors refer to frames of the stub
+        downloader._channels["0"]._closing.cancel()
+    else:
+        await downloader.release("0")
+    await asyncio.wait_for(stub.serving.pop(), 10.0)
     assert copy() is None
+    assert not stub.donor.is_donating
+    await downloader.release("0")
 
 
 def test_model_requests_are_answered_between_steps_or_time_out() -> None:
