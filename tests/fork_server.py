@@ -15,4 +15,4 @@ def kept_fork_server() -> Iterator[None]:
     try:
         yield
     finally:
-        idle.shutdown()
+        idle.kill()

@@ -22,7 +22,7 @@ from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.members import FinalWorth, Member
+from ray_gossip.swarm.protocol.members import FinalWorth, Member, PartialMean
 from ray_gossip.swarm.protocol.messages import (
     Header,
     Packet,
@@ -431,7 +431,8 @@ class SimulatedPeer:
     def _begin_final_average(self) -> None:
         self._mean = self.model
         wait_s = self._simulation.config.swarm.final_s
-        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S, worth=self.worth)
+        model = PartialMean(0, 1, 0, self.protocol.membership.own.generation, self.worth)
+        self._final = self.protocol.begin_final_average(model, wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S)
 
     def _advance_final_average(self, final: FinalAverage) -> None:
         def on_end(mean: Model | None) -> None:

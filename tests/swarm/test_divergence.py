@@ -55,8 +55,8 @@ def test_every_peer_raises_with_cause_when_all_peers_diverge(swarm: RemotePeerGr
     swarm.call_all(diverge)
     for peer in swarm:
         peer.send(gossip)
-    for index, peer in enumerate(swarm):
-        cause = f"no other peer has a model to give, peer-0{1 - index}: its parameters are not finite: the training has"
+    for peer in swarm:
+        cause = "no other peer has a model to give; the last one: its parameters are not finite: the training has"
         with pytest.raises(AssertionError, match=cause):
             peer.receive()
 

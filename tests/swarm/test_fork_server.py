@@ -102,7 +102,7 @@ def test_hung_fork_server_is_replaced_without_killing_children(monkeypatch: pyte
     assert psutil.Process(second.pid).ppid() != parent
     for each in (first, second):
         assert psutil.pid_exists(each.pid)
-        each.shutdown()
+        each.kill()
         each.kill()  # a second call does nothing
     assert len(list(Path("/proc/self/fd").iterdir())) <= num_open
 

@@ -48,7 +48,7 @@ def test_installed_hivemind_version_matches_reviewed_version() -> None:
 @pytest.mark.parametrize(
     ("owner", "name", "expected"),
     [
-        (DecentralizedAverager, "_register_allreduce_group", ["self", "group_info"]),
+        (DecentralizedAverager, "_shutdown", ["self", "timeout"]),
         (DecentralizedAverager, "rpc_aggregate_part", ["self", "stream", "context"]),
         (DecentralizedAverager, "_run_allreduce_inplace_", ["self", "tensors", "group_info", "group_id", "kwargs"]),
         (DecentralizedAverager, "_step", ["self", "step", "future_for_init"]),
@@ -76,17 +76,6 @@ def test_protobuf_messages_have_required_fields_and_codes() -> None:
     assert {"code", "group_id", "gathered"} <= set(averaging_pb2.MessageFromLeader.DESCRIPTOR.fields_by_name)
     codes = averaging_pb2.MessageCode.keys()
     assert {"AVERAGED_PART", "INTERNAL_ERROR", "BEGIN_ALLREDUCE", "NO_CODE"} <= set(codes)
-
-
-def test_hivemind_source_still_waits_for_group_registration_before_aggregating() -> None:
-    text = source(DecentralizedAverager.rpc_aggregate_part)
-    assert "self._running_groups" in text
-    assert "await self._pending_groups_registered.wait()" in text
-    assert "future = self._running_groups.get(request.group_id)" in text
-    assert "group = await future" in text
-    assert "self._running_groups[group_info.group_id] = asyncio.Future()" in source(
-        DecentralizedAverager._register_allreduce_group
-    )
 
 
 def test_averager_is_process_with_overridable_start_method() -> None:

@@ -30,7 +30,7 @@ from ray_gossip.swarm.network.channel import dial
 from ray_gossip.swarm.network.download_channels import KEEP_ALIVE, DonorChannel
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from ray_gossip.swarm.protocol.messages import ConnectReply, ConnectRequest, OfferRequest, from_wire, to_wire
-from tests.swarm.changed import die, fail_in, patch_network_processes
+from tests.swarm.changed import die, fail_in
 from tests.swarm.swarms import (
     blocking,
     distance_from_mean,
@@ -79,11 +79,6 @@ class ImpatientPeer(GossipPeer):
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         ray_gossip.swarm.link.network_client._HUNG_S = 3.0
-
-        def impatient() -> None:
-            ray_gossip.swarm.network.network_server.SILENT_S = 3.0
-
-        patch_network_processes(impatient)
         super().__init__(config, peer_index, size, initial_peers)
 
 
@@ -327,7 +322,7 @@ def test_hung_network_dht_or_libp2p_process_is_replaced(kind: str) -> None:
     with start_swarm(settings(), SIZE, build=ImpatientPeer) as peers:
         disturb(peers, peers[1], kind, signal.SIGSTOP)
         (notified,) = peers[1].call(notices)
-        assert f"the {kind} of this peer has been hung for 3 s; another one took its place" in notified
+        assert "the network process of this peer has been hung for 3 s; another one took its place" in notified
 
 
 # A network process that dies in the final average.

@@ -65,10 +65,7 @@ class SimulatedTransport(Transport):
         threading.Event().wait(within_s)
         return ""
 
-    def take_refusals(self) -> tuple[str, ...]:
-        return ()
-
-    def stop(self) -> None:
+    async def ping(self, daemon: object) -> None:
         pass
 
     def new_event_loop(self) -> asyncio.AbstractEventLoop:
@@ -112,17 +109,11 @@ class Daemon:
     async def add_protobuf_handler(self, name: str, handler: Any, *_: object, **__: object) -> None:
         self.handlers[name] = handler
 
-    async def remove_protobuf_handler(self, name: str, **_: object) -> None:
-        del self.handlers[name]
-
     async def add_binary_stream_handler(self, *_: object) -> None:
         pass
 
     async def call_binary_stream_handler(self, *_: object) -> None:
         raise P2PDaemonError("the simulation has no such streams")
-
-    async def get_visible_maddrs(self, latest: bool) -> list[str]:
-        return [self.address]
 
     async def list_peers(self) -> list[Any]:
         others = filter(self._is_connected, self.connected.values())

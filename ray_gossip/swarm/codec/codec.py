@@ -36,7 +36,6 @@ from ray_gossip.swarm.codec.quantization import (
 from ray_gossip.swarm.codec.rank_rows import RankRows
 from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
-from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _OUTER_NAMES = ("anchor", "velocity")
 
@@ -56,7 +55,7 @@ class Codec:
         # Of the round in flight:
         self._sent: Tensor | None = None
         self._to_anchor: Tensor | None = None  # the anchor minus the parameters
-        self.set_shard(Shard([range(layout.num_parameters)]))
+        self.set_shard(None)
 
     @property
     def host_bytes(self) -> int:
@@ -64,11 +63,11 @@ class Codec:
         arrays = [*self._outer, *(each.values for each in self.planner.references.values())]
         return sum(each.nbytes for each in arrays if each is not None and each.is_cpu)
 
-    def set_shard(self, shard: Shard) -> None:
+    def set_shard(self, shard: Shard | None) -> None:
         """Restricts the codec to one rank's rows of the parameters. Call it before `start` or any loading."""
         self.rows = RankRows(self.layout, shard)
         size = self.rows.tensors.padded.size
-        self._others = range(size, size + shard.is_first * (self.layout.size - self.layout.num_parameters))
+        self._others = range(size, size + self.rows.shard.is_first * (self.layout.size - self.layout.num_parameters))
         self.move_to(HostLink())
 
     @torch.inference_mode(False)  # or rounds outside that mode could not change its tensors
@@ -173,7 +172,7 @@ class Codec:
         """
         reference = self.planner.end_round(result)
         if result.plan is not None and answer is not None:
-            self._apply_mean(state, answer, result.plan.format, reference, result)
+            self._apply(state, answer, reference, result)
         self._sent = self._to_anchor = None
 
     def apply_missed_round(self, missed: MissedRound, answers: Tensor) -> None:
@@ -197,15 +196,10 @@ class Codec:
             for chunk in self.rows.chunks:
                 self.rows.add(views, chunk, reference.values[chunk.rows] - self.rows.read(views, chunk))
 
-    def _apply_mean(
-        self,
-        state: TrainingState,
-        answer: Tensor,
-        agreed: MessageFormat,
-        reference: Reference | None,
-        result: RoundResult,
-    ) -> None:
+    def _apply(self, state: TrainingState, answer: Tensor, reference: Reference | None, result: RoundResult) -> None:
         assert self._sent is not None
+        assert result.plan is not None
+        agreed = result.plan.format
         own, link, alpha = self.planner.plan.format, self._link, result.alpha(self._gossip)
         received, sent = self.layout.message(answer, agreed), self.layout.message(self._sent, own)
         if reference is not None and reference.values is None:

@@ -46,38 +46,26 @@ class FusedCodec(Codec):
         CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
-        reference, kernels = self.planner.reference, self._usable_kernels(state)
-        values = (
-            None
-            if reference is None or self.rows.has_masks or not self.planner.plan.format.is_striped
-            else reference.values
-        )
-        if kernels is None or values is None or not self._encode_fused(kernels, state, out, values):
+        if not self._encode_fused(state, out):
             super().encode(state, out)
 
-    def _apply_mean(
-        self,
-        state: TrainingState,
-        answer: Tensor,
-        agreed: MessageFormat,
-        reference: Reference | None,
-        result: RoundResult,
-    ) -> None:
-        alpha = result.alpha(self._gossip)
-        is_covered = agreed.kind != "exact" and not agreed.is_relative and agreed.is_striped
-        kernels = self._usable_kernels(state) if is_covered else None
+    def _apply(self, state: TrainingState, answer: Tensor, reference: Reference | None, result: RoundResult) -> None:
         values = None if reference is None else reference.values
-        if kernels is None or values is None or not self._apply_fused(kernels, state, answer, agreed, values, alpha):
-            super()._apply_mean(state, answer, agreed, reference, result)
+        if values is None or not self._apply_fused(state, answer, values, result):
+            super()._apply(state, answer, reference, result)
 
-    def _usable_kernels(self, state: TrainingState) -> Kernels | None:
+    def _usable_kernels(self, state: TrainingState, format: MessageFormat) -> Kernels | None:
         kernels = CACHE.get(may_compile=True)
         is_covered = self._device == CPU and not self._outer and not state.is_sharded and state.device == CPU
-        return kernels if is_covered else None
+        return kernels if is_covered and format.is_striped else None
 
-    def _encode_fused(self, kernels: Kernels, state: TrainingState, out: Tensor, reference: Tensor) -> bool:
-        """Returns False, and writes nothing, if the kernels cannot read the state."""
+    def _encode_fused(self, state: TrainingState, out: Tensor) -> bool:
+        """Returns False, and writes nothing, if the kernels do not cover this round."""
         format = self.planner.plan.format
+        reference = None if self.planner.reference is None else self.planner.reference.values
+        if (kernels := self._usable_kernels(state, format)) is None or reference is None or self.rows.has_masks:
+            return False
+
         message = self.layout.message(out, format)
         fragment, summary = self.layout.pack_fragment(message, format), message.summary.data_ptr()
         sample = self.rows.sketch.pack(self.rows.sketch.stride if format.is_sampled else 0)
@@ -96,18 +84,15 @@ class FusedCodec(Codec):
         self._sent = out
         return True
 
-    def _apply_fused(
-        self,
-        kernels: Kernels,
-        state: TrainingState,
-        answer: Tensor,
-        agreed: MessageFormat,
-        reference: Tensor,
-        alpha: float,
-    ) -> bool:
-        """Returns False, and changes nothing, if the kernels cannot write the state."""
+    def _apply_fused(self, state: TrainingState, answer: Tensor, reference: Tensor, result: RoundResult) -> bool:
+        """Returns False, and changes nothing, if the kernels do not cover this round."""
         assert self._sent is not None
-        layout, own = self.layout, self.planner.plan.format
+        assert result.plan is not None
+        layout, own, agreed = self.layout, self.planner.plan.format, result.plan.format
+        if (kernels := self._usable_kernels(state, agreed)) is None or agreed.kind == "exact" or agreed.is_relative:
+            return False
+
+        alpha = result.alpha(self._gossip)
         sent, received = layout.message(self._sent, own), layout.message(answer, agreed)
         fragments = layout.pack_fragment(sent, own), layout.pack_fragment(received, agreed)
         with state.flat_views(write=True) as views:

@@ -10,24 +10,23 @@ The *residual* e_i makes up later for what rounding has left out (Seide et al., 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from ray_gossip.state.gradients import GradientKind, ModelGradients
-from ray_gossip.state.tensors.flat_tensors import FlatTensors, JoinedVectors, is_flat_float
+from ray_gossip.state.tensors.flat_tensors import FlatTensors, is_flat_float
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import PIECE
 from ray_gossip.swarm.codec.quantization import (
-    BLOCK,
     BlockLayout,
     add_residual,
     dequantize_gradients,
     quantize_gradients,
-    values_at_a_time,
 )
+from ray_gossip.swarm.codec.rank_rows import RankRows
 from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 
@@ -37,6 +36,7 @@ class GradientCodec:
     def __init__(self, gradients: ModelGradients, layout: BlockLayout) -> None:
         self._gradients = gradients
         self._layout = layout
+        self._rows = RankRows(layout)
         self._finite_statistics: tuple[Tensor, list[bool]] | None = None
         self.move_to(HostLink())
         CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
@@ -48,8 +48,7 @@ class GradientCodec:
         self._is_residual_applied = True
         self._zero = zero = torch.zeros(1, dtype=torch.float32, device=link.device)
         self._zeros = [zero.expand(size) for size in self._layout.tensors.sizes]  # for the missing gradients
-        begins = self._layout.tensors.padded.begins[:-1]
-        self._vector = JoinedVectors(self._zeros, begins, link.device, max_padding=self._layout.row_size)
+        self._rows.move_to(link)
 
     def keep_residual(self) -> None:
         """Call it if the latest message has counted in a mean. Otherwise no later gradient makes up for its errors."""
@@ -71,8 +70,7 @@ class GradientCodec:
             self._residual.zero_()
         self._is_residual_applied = False
         if self._residual is None and format.bits < 32:
-            shape = (layout.num_rows, layout.num_stripes, BLOCK)
-            self._residual = torch.zeros(shape, dtype=torch.float32, device=link.device)
+            self._residual = torch.zeros(self._rows.shape, dtype=torch.float32, device=link.device)
 
         if (kernels := self._usable_kernels(gradients)) is not None:
             residual = None if self._residual is None else self._residual.data_ptr()
@@ -81,9 +79,8 @@ class GradientCodec:
 
         read = iter(self._flatten(gradients).read())
         vectors = [zeros if each is None else next(read) for each, zeros in zip(gradients, self._zeros, strict=True)]
-        for rows, span in self._chunks():
-            size = (rows.stop - rows.start) * layout.row_size
-            values = self._vector.read(vectors, span, size=size).view(-1, layout.num_stripes, BLOCK)
+        for chunk in self._rows.chunks:
+            rows, values = chunk.rows, self._rows.read(vectors, chunk)
             if self._residual is not None:
                 add_residual(values, self._residual[rows], format.bits)
             encoded = values.new_empty(message.blocks[rows].shape, dtype=torch.uint8)
@@ -104,9 +101,9 @@ class GradientCodec:
             present = flat.read(will_write=True)
             remaining = iter(present)
             vectors = [None if each is None else next(remaining) for each in gradients]
-            for rows, span in self._chunks():
-                mean = dequantize_gradients(self.link.to_device([message.blocks[rows]]), agreed.bits)
-                self._vector.write(vectors, span, mean)
+            for chunk in self._rows.chunks:
+                mean = dequantize_gradients(self.link.to_device([message.blocks[chunk.rows]]), agreed.bits)
+                self._rows.join(self._zeros).write(vectors, chunk.values, mean)
             flat.write(present)
 
         if GradientKind.SPARSE in kinds:
@@ -138,14 +135,6 @@ class GradientCodec:
     def _flatten(self, gradients: Sequence[Tensor | None]) -> FlatTensors:
         is_on_host = self.link.device != self._gradients.averaged.device
         return FlatTensors([each for each in gradients if each is not None], is_on_host=is_on_host)
-
-    def _chunks(self) -> Iterator[tuple[slice, range]]:
-        """Yields the rows that are processed together, and their positions in the padded tensors."""
-        layout = self._layout
-        num_rows = max(1, values_at_a_time(self.link.device) // layout.row_size)
-        for first in range(0, layout.num_rows, num_rows):
-            rows = slice(first, min(layout.num_rows, first + num_rows))
-            yield rows, range(first * layout.row_size, min(layout.tensors.padded.size, rows.stop * layout.row_size))
 
     def _usable_kernels(self, gradients: Sequence[Tensor | None]) -> Kernels | None:
         are_readable = all(each is None or (each.is_cpu and is_flat_float(each)) for each in gradients)

@@ -18,8 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.reference import Reference
+from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundKind, RoundPlan
 
 if TYPE_CHECKING:  # the planner must load without torch

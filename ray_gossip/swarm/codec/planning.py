@@ -19,11 +19,9 @@ from ray_gossip.mixing.bit_budget import (
     BitBudget,
     min_bits,
 )
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout
-from ray_gossip.swarm.codec.reference import Reference
+from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
-from ray_gossip.swarm.protocol.round_decision import CHEAP_BUDGET
 from ray_gossip.swarm.protocol.round_plan import (
     NO_REFERENCE,
     ONLY_STRIPES,
@@ -52,16 +50,6 @@ class RoundConditions(NamedTuple):
     needs_stripes: bool = False  # this peer cannot compute other layouts, or not soon enough
 
 
-class GroupHistory(NamedTuple):
-    """What earlier rounds have left for a peer's next group."""
-
-    num_axes: int  # see `RoundPlanner`
-    reference: Reference | None
-    own_budget: BitBudget
-    group_budget: float | None  # bits for each parameter, as the group agreed in its previous round
-    layout: int  # follows from that round too
-
-
 def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
     return round // gossip.fragments % num_axes if num_axes else COMMON
 
@@ -69,39 +57,6 @@ def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
 def _count_free_bits(model: BlockLayout) -> float:
     """Returns the bits for each parameter that a round may always send."""
     return min(32.0, 8 * _MIN_BYTES / max(1, model.num_parameters))
-
-
-def _choose_budget(
-    gossip: GossipConfig,
-    turn: int,
-    conditions: RoundConditions,
-    history: GroupHistory,
-    model: BlockLayout,
-) -> tuple[float, int, float]:
-    """Returns the bits to send for each parameter, the fewest bits of a value, and `PacePlan.bit_budget`."""
-    is_ready = history.reference is not None and not history.reference.num_missing
-    fewest = min_bits(is_lasting=history.num_axes > 0, has_reference=history.num_axes > 0 or is_ready)
-    fixed = gossip.bits / gossip.fragments
-    if not gossip.is_quantized:
-        return fixed, gossip.bits if is_ready else 32, fixed
-    if gossip.has_fixed_bits:
-        return fixed, max(fewest, gossip.bits) if is_ready else 32, fixed
-
-    free = _count_free_bits(model)
-    wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
-    if model.num_stripes == 1:  # a larger model must be able to probe with one stripe
-        wanted = max(wanted, free)
-
-    # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
-    budget = wanted if history.group_budget is None else history.group_budget
-    if history.layout == STRIPES:  # with finer sizes, such as ranks, one would always differ, and the others send twice
-        budget = min(budget, wanted or history.own_budget.bits(conditions.within_s, turn=None, fewest=fewest))
-    waiting_bits = conditions.waiting_bits
-    if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
-        budget = min(budget, max(waiting_bits or ENOUGH_BITS, free, fewest))
-    if waiting_bits and is_ready:  # steps wait for these bits, however long they take, but not for a new reference
-        wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
-    return budget, fewest if is_ready else 32, wanted
 
 
 def _sends_second_moments(gossip: GossipConfig, share: float) -> bool:
@@ -168,9 +123,6 @@ class RoundPlanner:
     def was_alone(self, axis: int) -> bool:
         return axis in self._lone_axes
 
-    def can_rebuild_cheaply(self, axis: int) -> bool:
-        return axis in self._group_paces and self._group_paces[axis].bit_budget >= CHEAP_BUDGET
-
     def agreed_waiting_bits(self, round: int) -> int:
         """Returns the `PacePlan.waiting_bits` on which the group of a round has agreed in its previous one."""
         return self._group_paces.get(axis_of_round(self._gossip, round, self.num_axes), PacePlan()).waiting_bits
@@ -206,9 +158,7 @@ class RoundPlanner:
         turn = round - num_exact if gossip.fragments > 1 else own_turn
 
         layout = self._group_layouts[axis]
-        group_budget = self._group_paces[axis].bit_budget if axis in self._group_paces else None
-        history = GroupHistory(self.num_axes, reference, self._budgets[axis], group_budget, layout)
-        budget, fewest, wanted_bits = _choose_budget(gossip, turn, conditions, history, model)
+        budget, fewest, wanted_bits = self._choose_budget(turn, conditions)
 
         allowed_layouts = self._allowed_layouts if kind == "lasting" and not conditions.needs_stripes else ONLY_STRIPES
         if not allowed_layouts >> layout & 1 or self.complete_reference(axis) is None:
@@ -227,6 +177,34 @@ class RoundPlanner:
             NO_REFERENCE if reference is None else reference.id,
             pace=PacePlan(wanted_bits, allowed_layouts, conditions.interval_s),
         )
+
+    def _choose_budget(self, turn: int, conditions: RoundConditions) -> tuple[float, int, float]:
+        """Returns the bits to send for each parameter, the fewest bits of a value, and `PacePlan.bit_budget`."""
+        gossip, axis, own = self._gossip, self._axis, self._budgets[self._axis]
+        is_ready = self.complete_reference(axis) is not None
+        fewest = min_bits(is_lasting=self.num_axes > 0, has_reference=self.num_axes > 0 or is_ready)
+        fixed = gossip.bits / gossip.fragments
+        if not gossip.is_quantized:
+            return fixed, gossip.bits if is_ready else 32, fixed
+        if gossip.has_fixed_bits:
+            return fixed, max(fewest, gossip.bits) if is_ready else 32, fixed
+
+        free = _count_free_bits(self._model)
+        wanted = own.bits(conditions.within_s, turn=turn, fewest=fewest)
+        if self._model.num_stripes == 1:  # a larger model must be able to probe with one stripe
+            wanted = max(wanted, free)
+
+        # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
+        budget = self._group_paces[axis].bit_budget if axis in self._group_paces else wanted
+        if self._group_layouts[axis] == STRIPES:  # with finer sizes, one would always differ, and the others send twice
+            budget = min(budget, wanted or own.bits(conditions.within_s, turn=None, fewest=fewest))
+
+        waiting_bits = conditions.waiting_bits
+        if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
+            budget = min(budget, max(waiting_bits or ENOUGH_BITS, free, fewest))
+        if waiting_bits and is_ready:  # steps wait for these bits, however long they take, but not for a new reference
+            wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
+        return budget, fewest if is_ready else 32, wanted
 
     def _choose_layout(self, previous: RoundPlan | None) -> int:
         """Messages of different layouts cannot be averaged, so only what all members know decides."""

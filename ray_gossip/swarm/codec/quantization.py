@@ -28,10 +28,10 @@ from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS, MAX_STRIPES, MOMENT_PARTS
 from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.state.training_state import StateShape
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
 from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, ROOT_BITS, SAMPLE, TINY
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.tiles import TileLayout
 from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundKind
 

@@ -34,16 +34,17 @@ class RankRows:
         has_masks: some parameters are huge negative numbers, such as -1e9 on a logit.
     """
 
-    def __init__(self, model: BlockLayout, shard: Shard) -> None:
+    def __init__(self, model: BlockLayout, shard: Shard | None = None) -> None:
         self.model = model
-        self.shard = shard
+        self.shard = shard = shard or Shard([range(model.num_parameters)])
         ends = map(shard.count_before, model.tensors.packed.begins)
         self.tensors = PaddedTensors((end - begin for begin, end in itertools.pairwise(ends)), BLOCK)
         self.shape = (-(-self.tensors.padded.size // model.row_size), model.num_stripes, BLOCK)
         self.has_masks = False
+        self.move_to(HostLink())
 
     def move_to(self, link: HostLink) -> None:
-        """Sets the device of the arithmetic. Call it before any other method."""
+        """Sets the device of the arithmetic."""
         self.link = link
         self.sketch = BlockSketch(self.model, link.device)
         self.chunks, self._sample_positions = self._cut_into_chunks()

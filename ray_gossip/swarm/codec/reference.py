@@ -1,16 +1,50 @@
-"""The *reference* of a group: the parameters from which its members send their differences."""
+"""The *reference* of a group: the parameters from which its members send their differences, and its next basis."""
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.mixing.worth import Worth
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
+
+_HEAD = struct.Struct("<Q4I")
+
+
+class BasisSource(NamedTuple):
+    """A reference's latest low-rank answer. It costs far less memory than the bases that follow from it."""
+
+    side: int = 0  # of the next round
+    num_directions: int = 0  # that all rounds so far have sent. It selects the noise, and the stripes of the vectors
+    blocks: Tensor | None = None  # uint8 [rows of the tiles, rank, block_bytes]; None before the first round
+
+    def to(self, device: torch.device) -> BasisSource:
+        return self if self.blocks is None else self._replace(blocks=self.blocks.to(device))
+
+    def pack(self) -> Tensor:
+        """Returns a vector of bytes in host memory, which is empty before the first round. It waits for the device."""
+        import torch  # not at the top: the planner must load without it
+
+        if self.blocks is None:
+            return torch.empty(0, dtype=torch.uint8, device="cpu")
+        head = bytearray(_HEAD.pack(self.num_directions, self.side, *self.blocks.shape))
+        return torch.cat([torch.frombuffer(head, dtype=torch.uint8), self.blocks.cpu().view(-1)])
+
+    @classmethod
+    def unpack(cls, packed: Tensor) -> BasisSource:
+        """Is the reverse of `pack`. Raises ValueError for other bytes."""
+        if not len(packed):
+            return cls()
+        if len(packed) > _HEAD.size:
+            num_directions, side, num_rows, rank, width = _HEAD.unpack_from(packed.numpy().data)
+            if side < 2 and num_directions < 2**53 and len(packed) == _HEAD.size + num_rows * rank * width:
+                return cls(side, num_directions, packed[_HEAD.size :].view(num_rows, rank, width))
+        raise ValueError("its basis is malformed")
 
 
 @dataclass

@@ -15,7 +15,7 @@ from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 if TYPE_CHECKING:
-    from ray_gossip.swarm.codec.basis import BasisSource
+    from ray_gossip.swarm.codec.reference import BasisSource
 
 
 class MissedRound(NamedTuple):

@@ -13,13 +13,12 @@ from ray_gossip.config.gossip import WorkShare
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.worth import Worth
-from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.state.training_state import TrainingState
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.gossip.exchange import StateExchange
 from ray_gossip.swarm.gossip.gain_control import GainControl
@@ -60,7 +59,6 @@ class GossipEngine(PeerEngine):
             usual_step_s=lambda: self.pacer.timer.usual_step_s,
             worth=lambda local_step: self.pacer.lag.worth(local_step),
             share_reference=lambda *request: self._references.share(*request),
-            read_basis=self._read_basis,
         )
         super().__init__(config, network, snapshot)
         self._is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
@@ -172,7 +170,7 @@ class GossipEngine(PeerEngine):
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
             wait_s=pacer.timer.groupmate_wait_s,
             reference_ids=self.codec.planner.reference_ids,
-            update_sample=self.gain_control.take_sample(state, round),
+            attachment=self.gain_control.take_sample(state, round),
         )
         self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
         self.network.start_round(request, wait_for_message)
@@ -339,14 +337,10 @@ class GossipEngine(PeerEngine):
             is_guest=self._is_guest,
         )
 
-    def _write_final_reference(self, local_step: int) -> ReferenceVersion:
+    def _write_final_reference(self, local_step: int) -> tuple[ReferenceVersion, BasisSource]:
         if self.codec.rows.has_masks:  # their differences would drown those of their neighbours
-            return NO_VERSION
+            return NO_VERSION, BasisSource()
         return self._references.write_final_reference(local_step)
-
-    def _read_basis(self, axis: int) -> BasisSource:
-        reference = self.codec.planner.references.get(axis)
-        return BasisSource() if reference is None else reference.basis.to(CPU)
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         if self._take_load():  # the loop has loaded weights after its last step, such as its best ones

@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.tensor_memory import is_finite
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.planning import COMMON, RoundPlanner, axis_of_round
 from ray_gossip.swarm.codec.quantization import compute_reference_id
-from ray_gossip.swarm.codec.reference import Reference
+from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.codec.round_result import MissedRound
 from ray_gossip.swarm.gossip.exchange import StateExchange
+from ray_gossip.swarm.joining.snapshot import SharedReference
 from ray_gossip.swarm.link.commands import Commands
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
@@ -38,17 +39,16 @@ class ReferenceSharing:
         self._planner = planner
         self._exchange = exchange
         self._pacer = pacer
-        self._downloaded_id = NO_REFERENCE
+        self._downloaded_id, self._donors = NO_REFERENCE, tuple[str, ...]()
         self._missed_axis: int | None = None  # of the latest missed mean, until `take_missed_mean`
 
     # ---- for other peers ------------------------------------------------------------------------------------------
 
-    def share(self, request: ModelRequest, local_step: int, state: Tensor) -> ModelOrigin | None:
+    def share(self, request: ModelRequest, local_step: int, state: Tensor) -> SharedReference | None:
         """Writes a reference over the parameters of a copy of the state, if the other peer can use one."""
         planner, axis = self._planner, request.axis or 0
         if request.is_whole:
-            # A model needs the outer step, and a fast link builds a new reference sooner than it would replay answers.
-            if axis >= planner.num_axes or self._gossip.outer != "none" or planner.can_rebuild_cheaply(axis):
+            if axis >= planner.num_axes or self._gossip.outer != "none":  # a model needs the outer step
                 return None
             if not request.is_reference_in_use:
                 self._renew_if_alone(axis, local_step, state)
@@ -58,16 +58,15 @@ class ReferenceSharing:
         if (reference := planner.complete_reference(axis)) is None:
             return None
         self._exchange.read_reference(axis, out=state)
-        return ModelOrigin(reference.worth, reference.id, reference.round)
+        return ModelOrigin(reference.worth, reference.id, reference.round), reference.basis
 
-    def write_final_reference(self, local_step: int) -> ReferenceVersion:
+    def write_final_reference(self, local_step: int) -> tuple[ReferenceVersion, BasisSource]:
         """Puts the reference into the place of the final mean, if all peers are one group."""
-        if self._planner.num_axes != 1 or (reference := self._close_reference(0, local_step)) is None:
-            return NO_VERSION
-        if reference.round < 0:  # no round has moved it
-            return NO_VERSION
+        reference = self._close_reference(0, local_step) if self._planner.num_axes == 1 else None
+        if reference is None or reference.round < 0:  # no round has moved it
+            return NO_VERSION, BasisSource()
         self._exchange.read_reference(0, out=self._network.memory.mean)
-        return ReferenceVersion(reference.round, reference.id)
+        return ReferenceVersion(reference.round, reference.id), reference.basis.to(CPU)
 
     def _close_reference(self, axis: int, local_step: int) -> Reference | None:
         """Returns the reference, unless it would be outdated beside this peer's model."""
@@ -90,7 +89,7 @@ class ReferenceSharing:
 
     def record_download(self, model: StateTransfer) -> None:
         origin = model.origin
-        self._downloaded_id = origin.reference_id
+        self._downloaded_id, self._donors = origin.reference_id, model.donors
         if origin.reference_id != NO_REFERENCE:
             basis = BasisSource.unpack(model.basis)
             reference = Reference(origin.reference_id, round=origin.round, worth=origin.worth, basis=basis)
@@ -103,7 +102,7 @@ class ReferenceSharing:
             return
 
         with contextlib.suppress(CallInterruptedError):  # then its first round makes the peer catch up
-            network.wait(network.call(Commands.follow_download, reference_id=self._downloaded_id))
+            network.wait(network.call(Commands.follow_download, reference_id=self._downloaded_id, donors=self._donors))
             while not is_current:
                 time.sleep(_POLL_S)
                 is_current = network.wait(network.call(Commands.has_caught_up))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import time
@@ -24,6 +23,7 @@ from ray_gossip.mixing.gradient_bits import GradientBits
 from ray_gossip.state.gradients import GradientKind
 from ray_gossip.state.tensors.device import profiled
 from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.gossip.round_log import RoundLog
 from ray_gossip.swarm.gradients.buffers import BufferBroadcast
@@ -39,9 +39,9 @@ from ray_gossip.swarm.gradients.step_state import (
 )
 from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.peer_engine import PeerEngine
-from ray_gossip.swarm.joining.snapshot import MemoryBudget, Snapshot
+from ray_gossip.swarm.joining.snapshot import MemoryBudget, SharedReference, Snapshot
 from ray_gossip.swarm.link.ipc import FailedDownload, ModelRequest, StateTransfer
-from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.round_link import RoundRequest
 from ray_gossip.swarm.pacing.training_time import TrainingTime
 from ray_gossip.swarm.protocol.history import History
@@ -156,7 +156,7 @@ class GradientEngine(PeerEngine):
             plan = RoundPlan(self._encode(is_behind=is_behind), self.history.digest, gradients=gradients)
             own = self._describe_step(positions, compute_s, is_behind=is_behind)
             request = RoundRequest(plan, self.history.round, local_step, float(weight), self.gossip.max_pause_s)
-            request = request._replace(step_state=to_wire(own))
+            request = request._replace(attachment=to_wire(own))
             if len(self._script.models) > 1:  # their swarms would have to replay the same number of iterations
                 request = request._replace(invited=self._find_invited(), replays=False)
             self.network.start_round(request, None)
@@ -404,11 +404,11 @@ class GradientEngine(PeerEngine):
         if model.origin.history is not None:
             self._joined_with = model
 
-    def _describe_model(self, request: ModelRequest, local_step: int, state: Tensor) -> ModelOrigin | None:
+    def _describe_model(self, request: ModelRequest, local_step: int, state: Tensor) -> SharedReference | None:
         """Returns None outside of a round, when the script may have applied only a part of the latest mean."""
         if self.network.pending_round is None:
             return None
-        return ModelOrigin(self.history.worth, self.history.digest, history=self.history)
+        return ModelOrigin(self.history.worth, self.history.digest, history=self.history), BasisSource()
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         advice = f"the training has diverged: lower {self.joiner.learning_rate_name}"
@@ -491,8 +491,7 @@ class GradientEngine(PeerEngine):
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         self.buffers.skip_to(self.history.round + 1)
-        with contextlib.suppress(CallInterruptedError):  # the next process gets the same record
-            self.network.wait(self.network.record_progress(local_step, is_done=True), within_s=self.swarm.start_s)
+        self._announce_end(local_step)
         if self.network.pending_round is not None and within_s == math.inf:  # it still reads the shared memory
             self._wait_for_result(local_step)
         return []

@@ -12,6 +12,7 @@ that wait for progress of the others, which makes a round due after every local 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import itertools
 import math
@@ -25,7 +26,7 @@ import hivemind
 from hivemind.averaging.control import StepControl
 from hivemind.averaging.group_info import GroupInfo
 from hivemind.optim.state_averager import TrainingStateAverager
-from hivemind.p2p import P2P, P2PContext, PeerID
+from hivemind.p2p import P2P, P2PContext, P2PDaemonError, PeerID
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
@@ -38,18 +39,13 @@ from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.access.identity import ListenOptions
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.link.commands import SwarmEntry
 from ray_gossip.swarm.link.network_client import NetworkClient
-from ray_gossip.swarm.network.dht import (
-    DHTWatcher,
-    configure_hivemind_logs,
-    install_fork_hooks,
-    start_dht,
-    stop_dht,
-)
-from ray_gossip.swarm.network.patches import CleanShutdownMixin
-from ray_gossip.swarm.network.peer_indices import exchange_peer_indices
+from ray_gossip.swarm.network.dht import configure_hivemind_logs, install_fork_hooks, stop_dht
+from ray_gossip.swarm.network.transport import Transport
 from ray_gossip.swarm.protocol.members import MembershipView
 from ray_gossip.system.addresses import PortReserver
+from ray_gossip.system.linux import create_memfd
 
 _MATCHMAKING_S = 3.0  # as in hivemind's quickstart
 _BYTES_PER_S = 100e6 / 8  # network speed, as in hivemind's example
@@ -66,7 +62,7 @@ async def _count_message_bytes(
         yield message
 
 
-class _InstrumentedAverager(CleanShutdownMixin, TrainingStateAverager):
+class _InstrumentedAverager(TrainingStateAverager):
     """hivemind's averager, extended to report what each round received and sent."""
 
     _rpc_handlers = None
@@ -129,6 +125,14 @@ class _InstrumentedAverager(CleanShutdownMixin, TrainingStateAverager):
         async for message in _count_message_bytes(super().rpc_aggregate_part(stream, context)):
             yield message
 
+    async def _shutdown(self, timeout: float | None) -> None:
+        """Cancels running all-reduces. hivemind's method mistakes their futures for them, and ends with a traceback."""
+        for future in list(self._running_groups.values()):
+            if future.done() and not future.cancelled():
+                future.result().finalize(cancel=True)
+        with contextlib.suppress(OSError, P2PDaemonError, asyncio.TimeoutError):  # the daemon may be dead
+            await asyncio.wait_for(self.remove_p2p_handlers(self._p2p, namespace=self.prefix), timeout)
+
 
 class _InstrumentedOptimizer(hivemind.Optimizer):
     """hivemind's optimizer with the observed averager. It also measures how long a round blocks local steps."""
@@ -171,11 +175,11 @@ class HivemindEngine(GossipEngine):
         listen = ListenOptions(
             (f"{identity.multiaddrs[0].partition('/tcp/')[0]}/tcp/0",), secret=identity.secret
         ).with_port_in_range(self._ports)
-        self.dht = start_dht(initial_peers=identity.multiaddrs, listen=listen, start_s=config.swarm.start_s)
-        self._watcher = DHTWatcher(self.dht)
+        self._transport, entry = Transport(), SwarmEntry(identity.multiaddrs, None, (), config.swarm.start_s)
+        self.dht = self._transport.start(create_memfd("ray_gossip identity"), listen, entry)
         self.run_id = identity.swarm_settings.run_id
         self._averaged_bytes = 4 * network.memory.snapshot.numel()
-        self._peer_indices: dict[str, int] = {}  # peer id -> peer index
+        network.update_record(process=self.dht.peer_id.to_base58())
         self._optimizer: _InstrumentedOptimizer | None = None
 
     @property
@@ -217,9 +221,6 @@ class HivemindEngine(GossipEngine):
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
         """Joins like `GossipEngine.join`. hivemind's own rounds always count from 0."""
         view = super().join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model)
-        self._peer_indices = exchange_peer_indices(
-            self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0
-        )
         if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)
         return view
@@ -243,7 +244,7 @@ class HivemindEngine(GossipEngine):
         """Returns reports of the rounds that hivemind has ended since the last call."""
         self.network.signals.record_step(0.0)
         self.network.restart_if_dead_or_hung()
-        if death := self._watcher.wait_for_exit(within_s=0.0):
+        if death := self._transport.wait_for_exit(within_s=0.0):
             raise SwarmError(death)
         if self._optimizer is None:
             return []
@@ -274,7 +275,7 @@ class HivemindEngine(GossipEngine):
         reports: list[RoundReport] = []
         while not observed.empty():
             result, peer_ids, wall_time = observed.get()
-            result.group = tuple(sorted(self._peer_indices[each] for each in peer_ids if each in self._peer_indices))
+            result.group = tuple(each.peer_index for each in self.network.view.members if each.process in peer_ids)
             report = result.to_report(
                 peer_index=self.peer_index,
                 began_at=local_step,

@@ -61,6 +61,7 @@ class SwarmJoiner:
         self._data_digest = network.own_member.data
         self._has_joined = False
         self._saw_others_at = time.monotonic()
+        self._most_downloaded, self._download_deadline = 0, -math.inf  # bytes of a download that has failed
         self._notifier = Notifier(network.notices.append)
         self.show_notices: Callable[[], None] = lambda: None  # at once, and not after the next step
         self._max_restores = config.train.max_restores
@@ -84,7 +85,7 @@ class SwarmJoiner:
             )
         if num_initial_peers > 1:
             # Until the first round, this is the only sign for late peers that the swarm has started.
-            self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
+            self._call_with_retry(lambda: self._network.call(Commands.record_progress, local_step=max(1, local_step)))
         self._check_same_dataset()
         self._check_members_are_reachable()
         deadline = self._new_startup_deadline()
@@ -274,21 +275,17 @@ class SwarmJoiner:
             SwarmError: no peer could provide a model.
         """
         deadline = time.monotonic() + _RESTORE_S
-        if self._snapshot.live_state.optimizer is not None:
-            reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
-        while True:
-            others = self._call_with_retry(lambda: self._network.call(Commands.rank_donors))
-            why = "there is no other peer"
-            for member in others:
-                if not isinstance(answer := self.download([member.peer_id]), FailedDownload):
-                    self.load(answer)
-                    if self._snapshot.live_state.optimizer is None:
-                        self._notifier.say("diverged_optimizer", _NO_OPTIMIZER)
-                    return member.name
-                why = f"no other peer has a model to give, {member.name}: {answer.reason}"
-            if not others or time.monotonic() > deadline:
-                raise SwarmError(why)
+        while isinstance(answer := self.download(), FailedDownload):
+            if len(self._network.view.present) <= 1:
+                raise SwarmError("there is no other peer")
+            if time.monotonic() > deadline:
+                raise SwarmError(f"no other peer has a model to give; the last one: {answer.reason}")
             time.sleep(_POLL_S)
+
+        self.load(answer)
+        if self._snapshot.live_state.optimizer is None:
+            self._notifier.say("diverged_optimizer", _NO_OPTIMIZER)
+        return next((each.name for each in self._network.view.members if each.peer_id in answer.donors[:1]), "a peer")
 
     def _check_same_dataset(self) -> None:
         """Raises ConfigError if another peer has different samples or a different order, since shards would overlap."""
@@ -348,7 +345,9 @@ class SwarmJoiner:
 
     def _pause_or_raise_timeout(self, deadline: float, latest: FailedDownload) -> None:
         """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
-        if time.monotonic() > max(deadline, self._network.signals.last_download_ns / 1e9 + self._swarm.start_s):
+        if latest.num_bytes > self._most_downloaded:  # only then, or a model that is always corrupt would never end it
+            self._most_downloaded, self._download_deadline = latest.num_bytes, self._new_startup_deadline()
+        if time.monotonic() > max(deadline, self._download_deadline):
             raise SwarmError(
                 f"no peer sent its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest.reason}"
             )

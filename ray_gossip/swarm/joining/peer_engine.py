@@ -18,7 +18,7 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.state.weight_loads import WeightLoads
-from ray_gossip.swarm.codec.basis import BasisSource
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
@@ -127,29 +127,31 @@ class PeerEngine(ABC):
             return
         if self.network.pending_round is None:  # a round in flight keeps its message in the snapshot's memory
             self.snapshot.capture(local_step)
-        has_told = False
+        self._announce_end(local_step)
         while not over.is_set():
             self.network.restart_if_dead_or_hung()
-            with contextlib.suppress(CallInterruptedError):  # the next iteration tries again
-                if not has_told:
-                    self.network.wait(self.network.record_progress(local_step, is_done=True))
-                    has_told = True
             self.snapshot.serve_model_requests(local_step)
             yield
             over.wait(_IDLE_POLL_S)
+
+    def _announce_end(self, local_step: int) -> None:
+        """Tells the swarm that this peer takes no further part in rounds. A new network process does that too."""
+        self.network.call(Commands.record_progress, local_step=local_step)
+        self.network.update_record(is_done=True)
 
     def _run_final_average(self, local_step: int) -> FinalResult:
         """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
         deadline = time.monotonic() + self.final_wait_s
         worth = self.final_worth(local_step)
         had_others = len(self.network.view.present) > 1
+        self._announce_end(local_step)
         while True:
             self.network.wait_for_restart(self.swarm.start_s)
             wait_s = max(_IDLE_POLL_S, deadline - time.monotonic())
-            reference = self._write_final_reference(local_step)
+            reference, basis = self._write_final_reference(local_step)
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
-                averaging = self.network.final_average(
-                    local_step=local_step, wait_s=wait_s, worth=worth, reference=reference, basis=self._read_basis(0)
+                averaging = self.network.call(
+                    Commands.final_average, wait_s=wait_s, worth=worth, reference=reference, basis=basis
                 )
                 final = self.network.wait(averaging)
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
@@ -276,13 +278,9 @@ class PeerEngine(ABC):
     def _on_model(self, model: StateTransfer) -> None:
         """Continues from another peer's model, which this one has just loaded."""
 
-    def _write_final_reference(self, local_step: int) -> ReferenceVersion:
+    def _write_final_reference(self, local_step: int) -> tuple[ReferenceVersion, BasisSource]:
         """Puts a reference into the place of the final mean, if this peer has one that is close to its model."""
-        return NO_VERSION
-
-    def _read_basis(self, axis: int) -> BasisSource:
-        """Returns that of a reference, in host memory."""
-        return BasisSource()
+        return NO_VERSION, BasisSource()
 
     @abstractmethod
     def final_worth(self, local_step: int) -> FinalWorth:

@@ -32,12 +32,14 @@ from ray_gossip.state.tensors.tensor_memory import (
     split_sparse_tensors,
 )
 from ray_gossip.state.training_state import TrainingState
-from ray_gossip.swarm.codec.basis import BasisSource
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import ModelOrigin
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 from ray_gossip.system import usage
+
+SharedReference = tuple[ModelOrigin, BasisSource]
 
 _WHOLE_MODEL = ModelRequest()
 _MAX_NAMES = 5  # tensors in a warning
@@ -69,8 +71,7 @@ class Snapshot:
         usual_step_s: returns the usual duration of a local step.
         worth: returns the worth of the model at a local step, in any thread.
         share_reference: gets a request for a reference, the local step and a copy of the state. If this peer has one
-            to give, it writes that over the parameters of the copy, and describes it.
-        read_basis: returns that of an axis's reference.
+            to give, it writes that over the parameters of the copy, and returns its origin and its basis.
     """
 
     live_state: TrainingState  # the state that is copied; `attach` sets it
@@ -82,8 +83,7 @@ class Snapshot:
         averaging_state: Callable[[], dict[str, list[Tensor]]],
         usual_step_s: Callable[[], float],
         worth: Callable[[int], Worth] = lambda local_step: Worth(),
-        share_reference: Callable[[ModelRequest, int, Tensor], ModelOrigin | None] = lambda *_: None,
-        read_basis: Callable[[int], BasisSource] = lambda axis: BasisSource(),
+        share_reference: Callable[[ModelRequest, int, Tensor], SharedReference | None] = lambda *_: None,
     ) -> None:
         self.values = values
         self.generation = BUILT_GENERATION  # of the weights; set it after the snapshot holds them
@@ -91,7 +91,6 @@ class Snapshot:
         self._usual_step_s = usual_step_s
         self._worth = worth
         self._share_reference = share_reference
-        self._read_basis = read_basis
         self._lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
         self._requests = deque[tuple[ModelRequest, Future[StateTransfer]]]()  # from other threads
         self._wakeup = threading.Event()
@@ -237,13 +236,13 @@ class Snapshot:
     def _copy_live_state(self, local_step: int, wanted: ModelRequest = _WHOLE_MODEL) -> StateTransfer:
         budget, fresh = MemoryBudget(self.values), torch.empty_like(self.values)
         self.live_state.read_state(fresh)
-        origin = None if wanted.axis is None else self._share_reference(wanted, local_step, fresh)
-        if origin is None and not wanted.is_whole:
+        shared = None if wanted.axis is None else self._share_reference(wanted, local_step, fresh)
+        if shared is None and not wanted.is_whole:
             raise SwarmError("it has no reference parameters to give")
-        origin = origin or ModelOrigin(self._worth(local_step))
-        model = StateTransfer(local_step=local_step, state=fresh, generation=self.generation, origin=origin)
-        if origin.reference_id != NO_REFERENCE:
-            model = replace(model, basis=self._read_basis(wanted.axis or 0).pack())
+        origin, basis = shared or (ModelOrigin(self._worth(local_step)), BasisSource())
+        model = StateTransfer(
+            local_step=local_step, state=fresh, generation=self.generation, origin=origin, basis=basis.pack()
+        )
         if not wanted.is_whole:
             return model
 

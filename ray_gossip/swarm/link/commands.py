@@ -9,7 +9,7 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import Record
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
-from ray_gossip.swarm.codec.basis import BasisSource
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link.ipc import FailedDownload, StateTransfer
 from ray_gossip.swarm.protocol.members import FinalWorth, Member, ReferenceVersion, SwarmProgress
@@ -43,9 +43,6 @@ class Commands(Protocol):
     def deliver_model(self, file: int | None = None, *, why_not: str = "") -> None:
         """Answers a `ModelRequest` with the model, or with the reason why there is none."""
 
-    def end(self) -> None:
-        """Ends the round in flight, stops answering other peers, and leaves the DHT."""
-
     async def take_missed_rounds(self, *, is_ready: bool = True) -> list[MissedRound]:
         """Returns the rounds that the peer has listened to or fetched. It listens no more until the trainer's next.
 
@@ -56,14 +53,14 @@ class Commands(Protocol):
     async def restart_averaging(self) -> list[MissedRound]:
         """Stops listening and catching up, and drops the residuals of replaced weights. Returns the missed rounds."""
 
-    async def follow_download(self, *, reference_id: int) -> None:
+    async def follow_download(self, *, reference_id: int, donors: Sequence[str]) -> None:
         """Begins to fetch the answers that follow the reference which `download` has returned as a model."""
 
     async def has_caught_up(self) -> bool:
         """Returns whether the missed rounds reach up to the latest."""
 
     async def final_average(
-        self, *, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
+        self, *, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
 
@@ -81,8 +78,8 @@ class Commands(Protocol):
     async def have_all_ended(self) -> bool:
         """Returns whether all other peers are known to have left or died. A peer that is no member yet can ask."""
 
-    async def record_progress(self, *, local_step: int, is_done: bool = False) -> None:
-        """Tells the swarm this peer's local step, and whether it has finished training."""
+    async def record_progress(self, *, local_step: int) -> None:
+        """Tells the swarm this peer's local step."""
 
     async def update_record(self, /, **fields: Any) -> None:
         """Changes fields of this peer's `Member`."""
@@ -102,12 +99,6 @@ class Commands(Protocol):
 
     async def find_unreachable_members(self) -> list[Member]:
         """Returns live members that this peer cannot connect to, and that cannot connect to it."""
-
-    async def rank_donors(self) -> list[Member]:
-        """Returns some other members, the latest generation and the more advanced half first.
-
-        A stalled one may have only an old model.
-        """
 
     async def send_to_driver(self, *, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ray_gossip.swarm.codec.basis import BasisSource
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import ModelOrigin, from_wire, to_wire
 from ray_gossip.system.forking.launcher import socket_peer_credentials
@@ -38,28 +38,18 @@ class StateTransfer:
     unaveraged_digest: str = ""  # see `unaveraged_tensors_digest`
     optimizer_state: Mapping[str, Tensor] = field(default_factory=dict)  # see `optimizer_state.py`
     averaging_state: Mapping[str, Tensor] = field(default_factory=dict)  # see `averaging_state.py`
-    layout: str = ""  # of the state
+    donors: tuple[str, ...] = ()  # the ids of the peers that have offered it. The first has given its own parts
     is_current: bool = True  # False if the donor's trainer has stalled and this is its last snapshot
     generation: int = BUILT_GENERATION
     origin: ModelOrigin = field(default_factory=ModelOrigin)
     basis: Tensor = field(default_factory=BasisSource().pack)  # if the parameters are a reference
-
-    @property
-    def num_bytes(self) -> int:
-        tensors = [
-            self.state,
-            self.basis,
-            *self.averaging_state.values(),
-            *self.optimizer_state.values(),
-            *(self.unaveraged_tensors or {}).values(),
-        ]
-        return sum(tensor.untyped_storage().nbytes() for tensor in tensors)
 
 
 class FailedDownload(NamedTuple):
     """The result of a download for which no donor has sent a model. A later one may succeed."""
 
     reason: str
+    num_bytes: int = 0  # that had arrived
 
 
 class Request(NamedTuple):

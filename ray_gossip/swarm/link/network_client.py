@@ -29,13 +29,13 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
+from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import cache_environment
-from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
+from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.link import ipc
 from ray_gossip.swarm.link.commands import Commands, SwarmEntry
 from ray_gossip.swarm.link.fork_server import fork_server_address, remove_peer_folder
@@ -49,10 +49,9 @@ from ray_gossip.swarm.link.ipc import (
     StateTransfer,
 )
 from ray_gossip.swarm.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
-from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
+from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.swarm.protocol.group_formation import NOT_KNOWN_YET
-from ray_gossip.swarm.protocol.members import FinalWorth, Member, MembershipView, ReferenceVersion
-from ray_gossip.system import usage
+from ray_gossip.swarm.protocol.members import Member, MembershipView
 from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
 from ray_gossip.system.linux import create_memfd, open_process_exit_fd
@@ -76,7 +75,7 @@ _MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean 
 _MAX_DIALED = 16  # members that a restart dials
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
-_PACE_FIELDS = ("max_pause_s", "is_paused", "last_round", "max_silence_s")
+_CHANGING_FIELDS = ("max_pause_s", "is_paused", "last_round", "max_silence_s", "is_done")
 _RESTARTING = "the network process of this peer is restarting"
 
 
@@ -162,7 +161,7 @@ class NetworkClient:
             data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
         """
         self.shape = shape
-        self._heartbeat = SilenceTimer()
+        self._awake, self._silent_s = AwakeTimer(time.monotonic), 0.0
         self.memory = SharedBuffers.from_shape(shape)
         self.signals = SharedSignals(self.memory.signals)
         self.signals.initialize()
@@ -180,10 +179,10 @@ class NetworkClient:
         self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
 
     def shutdown(self) -> None:
-        """Ends the network process and its children, by force if they take too long."""
+        """Kills the network process and its children. They keep nothing that a clean end would save."""
         with self._lock:
             self._is_ending = True
-        self._process.shutdown()
+        self._process.kill()
         self._ports.release()
         if self._sender is not None:  # Python aborts if it exits while a thread is in torch. A hung device may hold it
             self._sender.join(_END_S / 2)
@@ -264,14 +263,7 @@ class NetworkClient:
         Raises:
             SwarmError: the call failed or took too long, or no process can be started any more.
         """
-        deadline = time.monotonic() + within_s
-        while True:
-            try:
-                return future.result(timeout=1.0)
-            except TIMEOUTS:
-                self.restart_if_dead_or_hung()
-                if time.monotonic() > deadline:
-                    raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
+        return _result_within(future, within_s, self.restart_if_dead_or_hung)
 
     def send_note(self, peer_id: str, payload: bytes) -> None:
         """Sends bytes to `on_note` of another peer. They may be lost or overtaken. Safe in any thread."""
@@ -298,21 +290,9 @@ class NetworkClient:
         logger.info("joining the swarm from round %d on", from_round)
         return self.call(Commands.join, from_round=from_round, began_as=began_as)
 
-    def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
-        self.own_member = self.own_member._replace(is_done=is_done)
-        return self.call(Commands.record_progress, local_step=local_step, is_done=is_done)
-
     def update_record(self, **fields: Any) -> Future[None]:
         self.own_member = self.own_member._replace(**fields)
         return self.call(Commands.update_record, **fields)
-
-    def final_average(
-        self, *, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
-    ) -> Future[FinalResult]:
-        self.own_member = self.own_member._replace(is_done=True)
-        return self.call(
-            Commands.final_average, local_step=local_step, wait_s=wait_s, worth=worth, reference=reference, basis=basis
-        )
 
     # ---- start and restart ----------------------------------------------------------------------------------------
 
@@ -327,9 +307,12 @@ class NetworkClient:
         if self._is_restarting.is_set() or self._is_ending:
             return
         hung_s = _HUNG_S + self.shape.size / _ELEMENTS_PER_S
+        self._silent_s += self._awake.lap_s()
+        if self.signals.has_heartbeat:
+            self.signals.has_heartbeat, self._silent_s = False, 0.0
         if self._process.exit_reason:
             self._begin_restart(self._process.exit_reason)
-        elif self._heartbeat.silence_s(self.signals.last_heartbeat_ns) > hung_s:
+        elif self._silent_s > hung_s:
             self._begin_restart(f"the network process of this peer has been hung for {hung_s:.0f} s")
 
     def wait_for_restart(self, within_s: float) -> None:
@@ -354,7 +337,7 @@ class NetworkClient:
                 if time.monotonic() > deadline:
                     break
             except BaseException:
-                process.shutdown()
+                process.kill()
                 raise
         raise latest
 
@@ -395,7 +378,7 @@ class NetworkClient:
                 self._process = process
                 process.copy_for_transfer = self._copy_for_transfer
             self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
-            self._heartbeat = SilenceTimer()
+            self._silent_s = 0.0
             took_s = time.monotonic() - started
             logger.info("the new network process %d is up after %.1f s", process.pid, took_s)
             text = f"{why}; another one took its place after {took_s:.1f} s"
@@ -404,8 +387,8 @@ class NetworkClient:
         else:
             self._fatal_error = f"{why}, and it could not be restarted" + (f": {latest}" if latest != why else "")
         self._is_restarting.clear()
-        if not self._fatal_error:  # the pacer may have changed these since the new process got the record
-            self.call(Commands.update_record, **{name: getattr(self.own_member, name) for name in _PACE_FIELDS})
+        if not self._fatal_error:  # the trainer may have changed these since the new process got the record
+            self.call(Commands.update_record, **{name: getattr(self.own_member, name) for name in _CHANGING_FIELDS})
 
     def _start_replacement_process(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""
@@ -451,11 +434,13 @@ def _log_changes(earlier: MembershipView, view: MembershipView) -> None:
         logger.info("members: %d; new: %s; gone: %s", len(now), sorted(now - before), sorted(before - now))
 
 
-def _result_within(future: Future[Result], within_s: float) -> Result:
-    try:
-        return future.result(timeout=within_s)
-    except TIMEOUTS:
-        raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
+def _result_within(future: Future[Result], within_s: float, watch: Callable[[], None] = lambda: None) -> Result:
+    deadline = time.monotonic() + within_s
+    while not concurrent.futures.wait([future], 1.0).done:
+        watch()
+        if time.monotonic() > deadline:
+            raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s")
+    return future.result()
 
 
 def make_interrupted_future(why: str) -> Future[Any]:
@@ -522,12 +507,6 @@ class NetworkProcess:
             self._wire.send(Request(number, command.__name__, arguments), *cast(Sequence[int], files))
         return future
 
-    def shutdown(self) -> None:
-        """Asks the process to end, and kills what is left."""
-        with contextlib.suppress(*TIMEOUTS, CallInterruptedError):
-            self.call(Commands.end).result(timeout=_END_S)
-        self.kill()
-
     def kill(self) -> None:
         self._started.kill()
 
@@ -574,10 +553,7 @@ class NetworkProcess:
         try:
             if self.copy_for_transfer is None:
                 raise SwarmError("it does not share its model yet")
-            model = self.copy_for_transfer(request)
-            if model.num_bytes > usage.free_and_total_memory()[0]:
-                raise SwarmError("its machine has no memory left for a copy of its model")
-            file = ipc.save_to_memfd(model)
+            file = ipc.save_to_memfd(self.copy_for_transfer(request))
         except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
             self.call(Commands.deliver_model, why_not=str(error) or type(error).__name__)
             return  # the joining peer shows the reason, and asks another donor

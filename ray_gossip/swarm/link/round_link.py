@@ -36,8 +36,7 @@ class RoundRequest(NamedTuple):
     weight: float
     wait_s: float  # see `Round`
     reference_ids: tuple[int, ...] = ()  # see `RoundPlanner`
-    update_sample: bytes = b""  # a new one, for the next comparison; see `Header`
-    step_state: bytes = b""  # see `Header`
+    attachment: bytes = b""  # see `Header`. A sample of updates waits for the next comparison
     invited: tuple[str, ...] = ()  # see `Round`
     replays: bool = True
 

@@ -11,7 +11,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.state.tensors.tensor_memory import map_file
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.quantization import max_message_bytes
@@ -28,26 +27,6 @@ def busy_after_s(usual_step_s: float) -> float:
     return max(_BUSY_S, _BUSY_STEPS * usual_step_s)
 
 
-class SilenceTimer:
-    """Measures how long another process has been silent, while this one was awake."""
-
-    def __init__(self) -> None:
-        self._beat = -1
-        self._silent_s = 0.0
-        self._timer = AwakeTimer(time.monotonic)
-
-    def silence_s(self, beat: int) -> float:
-        """Returns the seconds since `beat` last changed.
-
-        Args:
-            beat: any number that changes with each heartbeat.
-        """
-        lap_s = self._timer.lap_s()
-        self._silent_s = 0.0 if beat != self._beat else self._silent_s + lap_s
-        self._beat = beat
-        return self._silent_s
-
-
 class _Signal:
     """An attribute of `SharedSignals` that is stored at this index of the shared memory."""
 
@@ -62,7 +41,7 @@ class _Signal:
 
 
 class SharedSignals:
-    """Integers in shared memory. Only one of the two processes writes each of them.
+    """Integers in shared memory. With two exceptions, only one process writes each of them.
 
     Args:
         values: int64, at least as many as there are signals.
@@ -79,9 +58,8 @@ class SharedSignals:
     latest_round_started_by_groupmate = _Signal(5)
     has_listened = _Signal(6)  # in a round that the trainer has not taken yet, or it is catching up
     is_in_allreduce = _Signal(7)
-    last_heartbeat_ns = _Signal(8)
+    has_heartbeat = _Signal(8)  # the trainer resets it
     _missing = _Signal(9)  # the trainer resets it before each round
-    last_download_ns = _Signal(12)  # when a download last got further than any before it
     num_long_pauses = _Signal(10)  # in which the others have stopped waiting for the trainer
 
     def __init__(self, values: NDArray[np.int64]) -> None:
@@ -90,7 +68,7 @@ class SharedSignals:
     def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
         self.last_started_round = self.latest_round_started_by_groupmate = -1
-        self._active_until_ns = self.last_heartbeat_ns = time.monotonic_ns()
+        self._active_until_ns = time.monotonic_ns()
 
     @property
     def missing(self) -> Missing:

@@ -92,8 +92,7 @@ class AllReduce:
         self._observed_failures: dict[str, Cause] = {}  # by member
         self._verdicts: dict[str, AbortMessage] = {}  # of members that gave up
         self._began_at = 0.0
-        self.update_samples: list[bytes] = []  # from the headers of the others
-        self.step_states: list[bytes] = []
+        self.attachments: list[bytes] = []  # from the headers of the others
         self.is_complete = False  # every part of every member is in the mean, and this peer has it
         self.cut_off: Collection[str] = ()  # the members that this peer could not tell that it gave up
 
@@ -223,11 +222,9 @@ class AllReduce:
         inbox = self._poller.inboxes.get(member)
         if inbox is None or (inbox.header.group_id != self._header.group_id and inbox.header.proposal is not None):
             return None  # it may have proposed a larger group before
-        group_id, self._weights[member], proposal, sample, step_state = self._poller.inboxes.pop(member).header
-        if sample:
-            self.update_samples.append(sample)
-        if step_state:
-            self.step_states.append(step_state)
+        group_id, self._weights[member], proposal, attachment = self._poller.inboxes.pop(member).header
+        if attachment:
+            self.attachments.append(attachment)
         if group_id != self._header.group_id or (self._equal_weights and self._weights[member] != self._header.weight):
             self._blame(member, Code.BAD_PART)
         if proposal is not None and member in self._slices.early:

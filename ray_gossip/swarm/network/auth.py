@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -23,7 +22,6 @@ _SECRET_ADVICE = (
     "by --secret_file, or by RAY_GOSSIP_SECRET_FILE with RAY_GOSSIP_SECRET unset"
 )
 
-_MAX_STREAMS = 32  # open at once per caller; it needs one for a round and one for a model
 _LINE = 400  # bytes; a pipe writes this many atomically
 _LINES = 100
 
@@ -51,7 +49,7 @@ def require_tokens(secret: Secret | None) -> None:
 def take_auth_refusal_messages() -> tuple[str, ...]:
     """Returns a message for each refusal by or of this peer since the last call, up to about a hundred."""
     content = b""
-    with contextlib.suppress(BlockingIOError):
+    with contextlib.suppress(OSError):  # the pipe is empty, or no DHT has started
         content = os.read(_refusals_in, _LINE * _LINES)
     return tuple(line.decode(errors="replace") for line in content.splitlines())
 
@@ -91,21 +89,6 @@ class OpenSwarmClient:
         return answer
 
 
-class _PrefixedWriter:
-    """A stream writer that prepends a prefix to the first write, which saves a packet through two daemons."""
-
-    def __init__(self, writer: asyncio.StreamWriter, begin: bytes) -> None:
-        self._writer = writer
-        self._begin = begin
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._writer, name)
-
-    def write(self, content: bytes) -> None:
-        self._writer.write(self._begin + content if self._begin else content)
-        self._begin = b""
-
-
 async def _read_token(reader: asyncio.StreamReader) -> bytes:
     """Reads a token. Returns early if the first byte is wrong, because the stream may be shorter than a token."""
     begin = await reader.readexactly(1)
@@ -125,7 +108,6 @@ class TokenClient(OpenSwarmClient):
     def __init__(self, client: Any, tokens: TokenAuthenticator) -> None:
         super().__init__(client)
         self._tokens = tokens
-        self._streams = Counter[PeerID]()  # open streams by caller
 
     async def add_unary_handler(
         self, proto: str, handler: Callable[[bytes, PeerID], Awaitable[bytes]], balanced: bool = False
@@ -157,24 +139,19 @@ class TokenClient(OpenSwarmClient):
             try:
                 token = await _read_token(reader)
                 self._verify_request(stream.peer_id, proto, token)
-                if self._streams[stream.peer_id] >= _MAX_STREAMS:
-                    raise Refused(f"it has opened {_MAX_STREAMS} streams without closing any")
             except (Refused, asyncio.IncompleteReadError, asyncio.TimeoutError, ConnectionError):
                 writer.close()
                 return
             finally:
                 late.cancel()
-            self._streams[stream.peer_id] += 1
-            try:
-                await handler(stream, reader, writer)
-            finally:
-                self._streams -= Counter({stream.peer_id: 1})  # also drops callers without streams
+            await handler(stream, reader, writer)
 
         await self._daemon.stream_handler(proto, authenticated_handler, balanced)
 
     async def stream_open(self, callee: PeerID, protocols: Any) -> Any:
         stream, reader, writer = await self._daemon.stream_open(callee, protocols)
-        return stream, reader, _PrefixedWriter(writer, self._tokens.sign_request(callee.to_bytes(), stream.proto))
+        writer.write(self._tokens.sign_request(callee.to_bytes(), stream.proto))
+        return stream, reader, writer
 
     def _verify_request(self, caller: PeerID, proto: str, token: bytes, content: bytes = b"") -> None:
         try:

@@ -155,12 +155,6 @@ class ConnectionPool:
         if peer_id in self._awaited:
             self._awaited[peer_id].cancel()
 
-    def close(self) -> None:
-        for retry in self._retries.values():
-            retry.cancel()
-        for peer_id in list(self.poller.connections):
-            self.disconnect(peer_id)
-
     def _add_channel(self, peer_id: str, channel: Channel, *, is_successor: bool = False) -> None:
         """Hands a peer's new connection to the poller, and starts or stops the retries of a direct one."""
         if not is_successor:
@@ -194,7 +188,7 @@ class ConnectionPool:
         reply = await self._send_connect_request(peer_id, request)
         *_, writer = await self.p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
         writer.transport.pause_reading()  # the channel reads from here on
-        writer.write(bytes([is_for_download]))  # the first write carries the token
+        writer.write(bytes([is_for_download]))
         return await self._run_in_thread(handshake, await _detach_socket_from_event_loop(writer), reply.key, True)
 
     async def _dial_direct_connection(self, peer_id: str, request: ConnectRequest) -> Channel | None:

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import functools
 import gc
 import logging
 import multiprocessing.util
 import os
 import re
-import select
 import signal
 import socket
 import stat
 import tempfile
 import time
 import warnings
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from pathlib import Path
 from typing import Any
@@ -33,12 +30,11 @@ from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, MPFuture, ValueWith
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.access.identity import ListenOptions
-from ray_gossip.swarm.link.shared_memory import SilenceTimer
 from ray_gossip.swarm.network.auth import require_tokens, take_auth_refusal_messages
 from ray_gossip.swarm.protocol.messages import MalformedMessageError, unpack_untrusted
 from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.forking.launcher import socket_peer_credentials
-from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
+from ray_gossip.system.linux import request_signal_on_parent_death
 from ray_gossip.system.log import configure_logger, suppress_and_log
 from ray_gossip.system.usage import raise_open_file_limit
 
@@ -49,7 +45,6 @@ _MAX_LIFETIME_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
 _ED25519_KEY = b"\x08\x01\x12\x40"  # libp2p's protobuf of a private key: its type, then seed and public key
 _MAX_FOLDER_BYTES = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
 _CLOCKS = re.compile(r"local: (?P<local>[\d.]+), peer: (?P<peer>[\d.]+)")  # in hivemind's message, seconds since 1970
-_PING_EVERY_S = 5.0  # each check costs CPU time in three processes
 
 
 @functools.cache  # once is enough
@@ -96,33 +91,15 @@ def _choose_socket_folders() -> None:
             tempfile.tempdir = usual
 
 
-def set_os_scheduler_to_sched_batch() -> bool:
-    """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH. Returns whether it has.
+def set_os_scheduler_to_sched_batch() -> None:
+    """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH.
 
     They keep their share of the cores, but never preempt a process that has just woken, such as a trainer whose GPU has
     finished. A higher niceness would do that too, but would starve them under load.
     """
-    return _switch_scheduler(os.SCHED_OTHER, os.SCHED_BATCH)  # respects a policy that the user has chosen
-
-
-def _switch_scheduler(old: int, new: int) -> bool:
-    """Returns whether it has switched. A policy is only a hint, which a sandbox may refuse."""
-    with suppress_and_log(logger, "set the scheduling policy", OSError):
-        if os.sched_getscheduler(0) == old:
-            os.sched_setscheduler(0, new, os.sched_getparam(0))
-            return True
-    return False
-
-
-@contextlib.contextmanager
-def use_batch_scheduling() -> Iterator[None]:
-    """Applies `set_os_scheduler_to_sched_batch` to the threads and processes that start inside the block."""
-    has_switched = set_os_scheduler_to_sched_batch()
-    try:
-        yield
-    finally:
-        if has_switched:
-            _switch_scheduler(os.SCHED_BATCH, os.SCHED_OTHER)
+    with suppress_and_log(logger, "set the scheduling policy", OSError):  # a sandbox may refuse this hint
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:  # respects a policy that the user has chosen
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_getparam(0))
 
 
 def _list_open_sockets() -> dict[int, tuple[int, int]]:
@@ -238,8 +215,7 @@ def start_dht(
         record_validators=[FormatValidator()],
     )
     try:
-        with use_batch_scheduling():
-            dht.run_in_background(await_ready=False)
+        dht.run_in_background(await_ready=False)
         _wait_until_ready(dht, start_s)
     except (P2PDaemonError, OSError, FutureTimeoutError, ValidationError, RuntimeError) as error:
         stop_dht(dht)
@@ -271,61 +247,6 @@ def set_temp_dir(folder: str) -> None:
     """Puts the sockets and temporary files of this process and its children into one folder, for later removal."""
     tempfile.tempdir = folder
     P2P._UNIX_SOCKET_PREFIX = f"/unix{folder}/hivemind-"
-
-
-class DHTWatcher:
-    """Watches the DHT process and its libp2p daemon. Without them, a peer would believe that it is the last one."""
-
-    def __init__(self, dht: hivemind.DHT) -> None:
-        daemons = [child.pid for child in psutil.Process(dht.pid).children() if child.name() == "p2pd"]
-        self._deaths = {open_process_exit_fd(dht.pid): "the DHT process of this peer died"} | {
-            open_process_exit_fd(pid): "the libp2p daemon of this peer died" for pid in daemons
-        }
-
-    def wait_for_exit(self, *others: int, within_s: float | None = None) -> str:
-        """Returns which process died, as a sentence. It is empty after a timeout, or if one of `others` is readable."""
-        within_ms = None if within_s is None else 1000 * within_s
-        ends = select.poll()
-        for end in (*self._deaths, *others):
-            ends.register(end, select.POLLIN)
-        return next((self._deaths.get(end, "") for end, _ in ends.poll(within_ms)), "")
-
-
-async def wait_for_hung_process(dht: hivemind.DHT, daemon: P2P, *, silent_s: float) -> str:
-    """Pings the DHT process and the daemon repeatedly. Returns the name of the first that is silent for `silent_s`.
-
-    Args:
-        silent_s: excludes time in which this process was suspended itself.
-    """
-    questions: dict[str, Callable[[], Awaitable[Any]]] = {
-        "DHT process": lambda: dht.run_coroutine(_noop_ping, return_future=True),
-        "libp2p daemon": lambda: daemon.get_visible_maddrs(latest=True),
-    }
-    answers = dict.fromkeys(questions, 0)
-    heartbeats = {name: SilenceTimer() for name in questions}
-
-    async def ping_forever(name: str) -> None:
-        while True:
-            with suppress_and_log(logger, f"ping the {name}", Exception):  # that only counts as silence
-                await questions[name]()
-                answers[name] += 1
-            await asyncio.sleep(_PING_EVERY_S)
-
-    asking = [asyncio.create_task(ping_forever(name)) for name in questions]
-    try:
-        while True:
-            await asyncio.sleep(_PING_EVERY_S)
-            for name, heartbeat in heartbeats.items():
-                if heartbeat.silence_s(answers[name]) > silent_s:
-                    return name
-    finally:
-        for task in asking:
-            task.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
-
-
-async def _noop_ping(dht: hivemind.DHT, node: Any) -> None:
-    """Does nothing. It runs in the DHT process, to show that the process responds."""
 
 
 def _describe_start_error(error: Exception) -> str:

@@ -161,8 +161,8 @@ class Discovery:
         unknown = [
             (peer_id, addresses)
             for peer_id, addresses in random.sample(list(seeds.items()), len(seeds))
-            if isinstance(peer_id, str) and isinstance(addresses, list) and all(map(_is_text, addresses))
-            if addresses and peer_id != self._membership.own.peer_id and not self._membership.record_of(peer_id)
+            if isinstance(peer_id, str) and isinstance(addresses, list) and {*map(type, addresses)} == {str}
+            if peer_id != self._membership.own.peer_id and not self._membership.record_of(peer_id)
         ]
         for peer_id, addresses in unknown[:_MAX_CONTACTS]:
             if await self._messenger.dial(peer_id, addresses):
@@ -178,10 +178,6 @@ class Discovery:
                 with contextlib.suppress(OSError, asyncio.TimeoutError):  # a dead DHT process is detected elsewhere
                     ping = partial(_ping_node, peer_id=PeerID.from_base58(member.peer_id))
                     await asyncio.wait_for(self._dht.run_coroutine(ping, return_future=True), ANSWER_S)
-
-
-def _is_text(value: object) -> bool:
-    return isinstance(value, str)
 
 
 async def _ping_node(dht: hivemind.DHT, node: DHTNode, *, peer_id: PeerID) -> None:

@@ -21,9 +21,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.layouts import add_answer
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.network import download_channels
 from ray_gossip.swarm.network.channel import Channel

@@ -42,7 +42,7 @@ class DonorChannel:
         self._channel: Channel | None = None
         self._closing: asyncio.TimerHandle | None = None
         self.lock = asyncio.Lock()
-        self.has_failed = self.is_far = False
+        self.has_failed = False
 
     async def call(self, request: DownloadRequest) -> AsyncGenerator[bytes, None]:
         """Yields the messages of the reply. Hold `lock`. Raises BadTransferError, ConnectionError or a timeout."""
@@ -52,7 +52,6 @@ class DonorChannel:
         try:
             if (channel := self._channel) is None:
                 channel = self._channel = await asyncio.wait_for(self._connect(), SILENT_S)
-            self.is_far = channel.is_far
             await _send(channel, MessageKind.HEADER, bytes([_REQUEST_KINDS.index(type(request))]) + to_wire(request))
             while not has_ended:
                 for kind, payload in await _receive(channel, within_s=SILENT_S):

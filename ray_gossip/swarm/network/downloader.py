@@ -39,8 +39,7 @@ logger = logging.getLogger(__name__)
 
 MAX_DONORS = 16  # each shares its link among its groupmates, so only a whole group fills the receiver's
 _MIN_PART_BYTES, _FIRST_PART_BYTES = 2**14, 2**16
-_PART_S = 1.0  # a part should take this long, because each costs a round trip
-_FAR_PART_S = 4.0  # the same on the channel to a far donor
+_PART_S = 2.0  # a part should take this long, because each costs a round trip
 _MAX_REPLY_S = 600.0  # for a donor's copy, or for the end of its round
 _MAX_BATCH_BYTES = 2**26  # of answers that are in memory at once, unless one is larger
 
@@ -59,9 +58,13 @@ class Download:
         self.position = position
         self.missing = deque([range(section.num_bytes)] if section.num_bytes else [])  # and asked of no donor
 
+    @property
+    def num_missing(self) -> int:
+        return sum(map(len, self.missing))
+
     def take_part(self, max_bytes: int, *, num_donors: int) -> range:
         """Returns the next range to ask for. The last ones are short, so that the donors finish together."""
-        size = max(_MIN_PART_BYTES, min(max_bytes, sum(map(len, self.missing)) // num_donors)) // 4 * 4
+        size = max(_MIN_PART_BYTES, min(max_bytes, self.num_missing // num_donors)) // 4 * 4
         whole = self.missing.popleft()
         if whole[size:]:
             self.missing.appendleft(whole[size:])
@@ -170,8 +173,7 @@ class Downloader:
             if rest:
                 download.missing.appendleft(rest)
 
-        bytes_per_s, part_s = len(part) / (time.monotonic() - began_at), _FAR_PART_S if channel.is_far else _PART_S
-        self._part_bytes[donor] = max(_FIRST_PART_BYTES, int(bytes_per_s * part_s))
+        self._part_bytes[donor] = max(_FIRST_PART_BYTES, int(len(part) * _PART_S / (time.monotonic() - began_at)))
 
     def _channel_to(self, donor: str) -> DonorChannel:
         return self._channels.setdefault(donor, DonorChannel(partial(self._connect, donor)))

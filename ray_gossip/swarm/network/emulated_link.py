@@ -19,7 +19,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NoReturn
 
 from ray_gossip.swarm.network.shaper import PIECE_S, Flow, Shaper
 
@@ -87,7 +87,6 @@ class EmulatedLink:
         self._pipes: dict[int, _Pipe] = {}  # by the descriptor of the source
         self._active = set[_Pipe]()  # those that have bytes to move
         self._jobs = deque[Callable[[], None]]()  # of other threads
-        self._is_closed = False
         self._wakeup = os.eventfd(0)
         self._epoll = select.epoll()
         self._epoll.register(self._wakeup, select.EPOLLIN)
@@ -115,20 +114,9 @@ class EmulatedLink:
         while (not has_looked.is_set() or self._active) and time.monotonic() < deadline:
             await asyncio.sleep(_DRAIN_POLL_S)
 
-    def close(self) -> None:
-        """Ends `run`, which closes all connections."""
-        self._submit(lambda: setattr(self, "_is_closed", True))
-
-    def run(self) -> None:
-        next_at = math.inf
-        while not self._is_closed:
-            self._wait_until(next_at)
-            next_at = min(map(self._advance_pipe, list(self._active)), default=math.inf)
-
-        for pipe in self._pipes.values():
-            pipe.source.close()
-        self._epoll.close()
-        os.close(self._wakeup)
+    def run(self) -> NoReturn:
+        while True:
+            self._wait_until(min(map(self._advance_pipe, list(self._active)), default=math.inf))
 
     def _submit(self, job: Callable[[], None]) -> None:
         self._jobs.append(job)

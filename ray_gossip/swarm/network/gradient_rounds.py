@@ -99,9 +99,7 @@ class GradientRoundRunner(RoundRunner):
     def _run_attempt(self, round: Round, request: RoundRequest, result: RoundResult) -> AnswerInfo:
         """Forms a group, and averages with it. Raises RoundAborted."""
         sent, started = self._memory.message, time.monotonic()
-        proposed_id, proposed_to = self._propose_standing_group(
-            round, sent, request.weight, step_state=request.step_state
-        )
+        proposed_id, proposed_to = self._propose_standing_group(round, sent, request.weight, request.attachment)
         group = self._wait_for_group(round)
         formed_at = time.monotonic()
         result.matchmaking_s += formed_at - started
@@ -120,13 +118,13 @@ class GradientRoundRunner(RoundRunner):
                 self._poller.poll(0)
             self._signals.is_in_allreduce, self._signals.missing = True, NOBODY
             slices = self._slicer.split(sent, decision, round=round.number)
-            header = Header(group.id, request.weight, step_state=request.step_state)
+            header = Header(group.id, request.weight, attachment=request.attachment)
             self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
             self._slicer.finish(agreed.format, num_axes=1)
             self._add_allreduce_time(result, formed_at, early_from=started if proposed_to and slices.early else None)
 
         mean = AnswerInfo(
-            round.plan.reference_id, round.number, agreed, indices, (request.step_state, *self._step_states)
+            round.plan.reference_id, round.number, agreed, indices, (request.attachment, *self._step_states)
         )
         history = self._record_answer(mean, group.members)
         with self._lock:
@@ -135,9 +133,9 @@ class GradientRoundRunner(RoundRunner):
 
     def _accept_mean(self, allreduce: AllReduce, slices: Slices, header: Header) -> Causes:
         """Accepts gradients that are not finite, because a GradScaler must see them in all peers."""
-        if not header.step_state:  # the final average
+        if not header.attachment:  # the final average
             return super()._accept_mean(allreduce, slices, header)
-        self._step_states = tuple(allreduce.step_states)
+        self._step_states = tuple(allreduce.attachments)
         return ()
 
     def _is_whole(self, format: MessageFormat) -> bool:

@@ -12,15 +12,15 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.link.shared_memory import SharedSignals
 from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
 from ray_gossip.swarm.protocol.messages import AnswerInfo, Proposal
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, PacePlan, RoundPlan
@@ -32,15 +32,6 @@ _PATIENCE, _PATIENCE_S = 0.3, 0.005
 _CORE_WAIT_FACTOR = 2.0  # peers that share cores finish their steps at uneven times, and use each other's waits
 _TURNS_UNTIL_PATIENT, _TURNS_UNTIL_AWAITED = 2, 6  # missed on an axis, until its group waits longer, or a whole step
 _ALONE = -2  # in place of a reference id: this peer has no groupmate on that axis. No plan of another peer fits it
-
-
-class TrainerTimes(NamedTuple):
-    """Where the trainer is in its step."""
-
-    pause_s: float  # since it has finished a step or attended to a round
-    usual_step_s: float
-    running_step_s: float  # the same without the waits for a core
-    is_between_steps: bool
 
 
 class Listener:
@@ -79,7 +70,7 @@ class Listener:
             self._reference_id(each) != NO_REFERENCE and not self._gossip.is_exact_round(each) for each in rounds
         )
 
-    def choose_round(self, calls: Sequence[Proposal], trainer: TrainerTimes) -> Round | float:
+    def choose_round(self, calls: Sequence[Proposal], trainer: SharedSignals) -> Round | float:
         """Returns the round to listen to now, or else the seconds after which to ask again, which may be infinite.
 
         A call to a later round counts too: all members of the next round's group may be late, so that none calls.
@@ -139,7 +130,7 @@ class Listener:
             num_bytes = self._layout.message_bytes(result.plan.format)
             self.free_bytes = self.free_bytes[num_bytes + -num_bytes % 8 :]  # a message begins with float32
 
-    def _wait_for_trainer_s(self, interval_s: float, trainer: TrainerTimes) -> float:
+    def _wait_for_trainer_s(self, interval_s: float, trainer: SharedSignals) -> float:
         """Returns how much longer the group should wait for this peer's trainer."""
         patience_s = _PATIENCE * interval_s + _PATIENCE_S
         is_slow = trainer.running_step_s > interval_s + patience_s
@@ -151,7 +142,7 @@ class Listener:
 
         # If a slower groupmate holds it up in each turn, listening would cut both off from the rest of a chain.
         is_awaited = num_turns_missed >= _TURNS_UNTIL_AWAITED or self._matchmaking_s > trainer.usual_step_s
-        left_s = trainer.usual_step_s - trainer.pause_s
+        left_s = trainer.usual_step_s - trainer.trainer_pause_s
         if is_slow and left_s > patience_s and not is_awaited:
             return patience_s if trainer.is_between_steps else 0.0
         return left_s + patience_s + _CORE_WAIT_FACTOR * (trainer.usual_step_s - trainer.running_step_s)

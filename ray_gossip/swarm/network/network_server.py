@@ -28,7 +28,7 @@ from typing import Any, NoReturn
 
 import torch
 from hivemind.averaging.matchmaking import Matchmaking
-from hivemind.p2p import P2PDaemonError, PeerID
+from hivemind.p2p import PeerID
 from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils import MPFuture
 
@@ -39,9 +39,9 @@ from ray_gossip.events.records import Notice, Record
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.access.secret_file import share_secret_with_local_peers
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link import ipc
 from ray_gossip.swarm.link.commands import Commands, SwarmEntry
@@ -56,9 +56,9 @@ from ray_gossip.swarm.link.ipc import (
     Request,
     StateTransfer,
 )
-from ray_gossip.swarm.link.network_client import TIMEOUTS
 from ray_gossip.swarm.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
+from ray_gossip.swarm.network.auth import take_auth_refusal_messages
 from ray_gossip.swarm.network.catching_up import CatchUp
 from ray_gossip.swarm.network.connections import ConnectionPool
 from ray_gossip.swarm.network.dht import (
@@ -66,7 +66,6 @@ from ray_gossip.swarm.network.dht import (
     install_fork_hooks,
     set_os_scheduler_to_sched_batch,
     set_temp_dir,
-    wait_for_hung_process,
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
 from ray_gossip.swarm.network.donor import Answer, Donor
@@ -101,11 +100,11 @@ from ray_gossip.system.log import configure_logger, suppress_and_log
 
 logger = logging.getLogger(__name__)
 
-SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung
 _TICK_S = 1.0  # between two heartbeats
+_PING_S = 5.0  # between two pings, each of which costs CPU time in three processes
 _VIEW_S = 0.1  # the least time between two views for the training process
 _NUM_DONORS = 8  # members among which a joining peer chooses
-_SHUTDOWN_S = 1.0  # may be short, because a kill cleans up just as well
+_LEAVE_S = 1.0  # for the last messages, before this process is killed
 _DYING_S = 0.2  # a dying child loses its sockets a moment before it is seen dead
 _MAX_THREADS = 20_000  # two for each groupmate; they are started as needed
 
@@ -161,13 +160,9 @@ class NetworkServer(Commands):
         self._wire = wire
         self._transport = transport
         self._folder = folder
-        self._dht: Any = None
-        self._averager: GossipAverager | None = None
         # asyncio and hivemind hold only weak references, so a waiting task would be garbage collected.
         self._tasks: set[Future[None]] = set()
         self._requested_model: Future[StateTransfer] | None = None
-        self._latest_donors: Sequence[str] = ()
-        self._most_downloaded = 0  # bytes
         self._unsent: list[bytes] = []  # records for the driver
         self._sending = asyncio.Lock()
         self._replying = asyncio.Lock()
@@ -176,7 +171,7 @@ class NetworkServer(Commands):
         self._notifier = Notifier(self._send)
 
     def run(self) -> None:
-        """Handles messages until the command `end`."""
+        """Handles messages until the training process kills this one. Raises EOFError if it is gone."""
         while True:
             match self._wire.receive():
                 case Request() as request, _ if inspect.iscoroutinefunction(getattr(self, request.command)):
@@ -187,8 +182,6 @@ class NetworkServer(Commands):
                     except Exception as error:
                         reply = Reply(number, error=error)
                     self._wire.send(reply)
-                    if command == "end":
-                        return
 
     # ---- commands in the main thread ------------------------------------------------------------------------------
 
@@ -234,14 +227,6 @@ class NetworkServer(Commands):
         link = RoundLink(self._memory, request_event, result_event)
         threading.Thread(target=self._serve_rounds, args=[link], name="data", daemon=True).start()
 
-    def end(self) -> None:
-        if self._averager is not None:
-            with contextlib.suppress(*TIMEOUTS):
-                asyncio.run_coroutine_threadsafe(self._stop_serving(self._averager), self._loop).result(_SHUTDOWN_S)
-            self._loop.call_soon_threadsafe(self._loop.stop)
-        if self._dht is not None:
-            self._transport.stop()
-
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
     async def take_missed_rounds(self, is_ready: bool = True) -> list[MissedRound]:
@@ -250,18 +235,16 @@ class NetworkServer(Commands):
     async def restart_averaging(self) -> list[MissedRound]:
         return await self._rounds.restart_averaging()
 
-    async def follow_download(self, reference_id: int) -> None:
-        await self._rounds.follow_download(reference_id, self._latest_donors)
+    async def follow_download(self, reference_id: int, donors: Sequence[str]) -> None:
+        await self._rounds.follow_download(reference_id, donors)
 
     async def has_caught_up(self) -> bool:
         return self._catch_up.is_current
 
     async def final_average(
-        self, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
+        self, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
-        result = await self._rounds.run_final_average(
-            local_step=local_step, wait_s=wait_s, worth=worth, reference=reference, basis=basis
-        )
+        result = await self._rounds.run_final_average(wait_s=wait_s, worth=worth, reference=reference, basis=basis)
         await self._connections.drain(within_s=self._config.gossip.allreduce_s)
         return result
 
@@ -279,11 +262,9 @@ class NetworkServer(Commands):
             await self._discovery.find_members()
         return self._membership.progress
 
-    async def record_progress(self, local_step: int, is_done: bool = False) -> None:
+    async def record_progress(self, local_step: int) -> None:
         with self._membership.lock:
             self._membership.record_progress(local_step=local_step)
-        if is_done:
-            self._membership.update(is_done=True)
 
     async def update_record(self, **fields: Any) -> None:
         self._membership.update(**fields)
@@ -291,21 +272,14 @@ class NetworkServer(Commands):
     async def leave(self) -> None:
         with self._membership.lock:
             self._membership.leave()
-        await self._messenger.flush(within_s=_SHUTDOWN_S)
-        await self._connections.drain(within_s=_SHUTDOWN_S)
+        await self._messenger.flush(within_s=_LEAVE_S)
+        await self._connections.drain(within_s=_LEAVE_S)
 
     async def download(
         self, donors: Sequence[str], unaveraged_digest: str, axis: int | None
     ) -> StateTransfer | FailedDownload:
-        download = self._new_download(OfferRequest(axis), unaveraged_digest)
-        self._latest_donors = download.donors
-        answer = await download.run(donors or [member.peer_id for member in await self.rank_donors()])
-        if (
-            download.num_bytes > self._most_downloaded
-        ):  # only then, or a model that is always corrupt would never end it
-            self._most_downloaded = download.num_bytes
-            self._signals.last_download_ns = time.monotonic_ns()
-        return answer
+        asked = donors or [member.peer_id for member in await self._rank_donors()]
+        return await self._new_download(OfferRequest(axis), unaveraged_digest).run(asked)
 
     async def have_all_ended(self) -> bool:
         membership = self._membership
@@ -318,7 +292,8 @@ class NetworkServer(Commands):
     async def find_unreachable_members(self) -> list[Member]:
         return await self._reachability.find_unreachable_members()
 
-    async def rank_donors(self) -> list[Member]:
+    async def _rank_donors(self) -> list[Member]:
+        """Returns some other members, the latest generation and the more advanced half first."""
         membership = self._membership
         if not membership.has_joined:
             await self._discovery.find_members()
@@ -475,9 +450,7 @@ class NetworkServer(Commands):
         )
         await averager.add_p2p_handlers(self._p2p, namespace=run_id)
         await connections.start()
-        self._averager = averager
         self._start_task(self._heartbeat_loop())
-        self._start_task(self._exit_if_child_hangs())
 
     def _prepare_transfers(self, layout: BlockLayout) -> None:
         gossip, max_bytes = self._config.gossip, len(self._memory.missed_answers)
@@ -509,13 +482,6 @@ class NetworkServer(Commands):
             unaveraged_digest=unaveraged_digest,
             generation=BUILT_GENERATION if self._config.gossip.averages_gradients else self._membership.own.generation,
         )
-
-    async def _stop_serving(self, averager: GossipAverager) -> None:
-        for task in list(self._tasks):
-            task.cancel()
-        with contextlib.suppress(OSError, P2PDaemonError):  # a dead daemon delivers no requests anyway
-            await averager.remove_p2p_handlers(self._p2p, namespace=self._settings.run_id)
-        self._connections.close()
 
     async def _run_async_command(self, request: Request) -> None:
         try:
@@ -605,19 +571,21 @@ class NetworkServer(Commands):
     # ---- health ---------------------------------------------------------------------------------------------------
 
     async def _heartbeat_loop(self) -> None:
+        """A heartbeat needs both threads, the DHT process and the daemon. The trainer restarts all if one hangs."""
+        ping_at = time.monotonic() + _PING_S
         while True:
-            self._rounds.request_heartbeat()
+            with suppress_and_log(logger, "ping the DHT process and the daemon", Exception):  # that counts as silence
+                if time.monotonic() >= ping_at:
+                    await self._transport.ping(self._p2p)
+                    ping_at = time.monotonic() + _PING_S
+                self._rounds.request_heartbeat()
             own = self._membership.own
             if (is_donating := self._donor.is_donating) != own.is_donating and not own.left:
                 self._membership.update(is_donating=is_donating)
                 self._messenger.advance()
-            if refusals := self._transport.take_refusals():  # a stranger may retry many times
+            if refusals := take_auth_refusal_messages():  # a stranger may retry many times
                 self._notifier.say_once("refused_peer", f"{refusals[0]}; further refusals are not shown")
             await asyncio.sleep(_TICK_S)
-
-    async def _exit_if_child_hangs(self) -> None:
-        silent = await wait_for_hung_process(self._dht, self._p2p, silent_s=SILENT_S)
-        self._exit(f"the {silent} of this peer has been hung for {SILENT_S:g} s")
 
     def _exit_if_process_dies(self) -> None:
         """Ends this process when the DHT process, the daemon or the training process dies."""

@@ -6,47 +6,32 @@ They patch hivemind when `ray_gossip.swarm.network` is imported, because subclas
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import os
-from collections import deque
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, AsyncIterator  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
+from typing import Any
 from uuid import UUID
 
-from hivemind.averaging import DecentralizedAverager
-from hivemind.averaging.group_info import GroupInfo
 from hivemind.dht.protocol import DHTProtocol
-from hivemind.p2p import P2P, P2PContext, P2PDaemonError, PeerID
+from hivemind.p2p import P2P, P2PContext, PeerID
 from hivemind.p2p.p2p_daemon_bindings import datastructures
 from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
-from hivemind.proto import averaging_pb2, dht_pb2
-from hivemind.utils.asyncio import achain, as_aiter
+from hivemind.proto import dht_pb2
 
-from ray_gossip.swarm.network.stream_patch import add_stream_handler
 from ray_gossip.system.patch_targets import check_patch_targets
 
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
 _MAX_FIND_KEYS, _MAX_STORE_KEYS = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
-_LINGER_S = 5.0  # a caller that has not closed its stream by then is gone
 _MAX_PEER_IDS = 4096
-_MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for the last two
 # A setting of go-libp2p to dial from the listening port. Turning it off rules out hole punching through home routers.
 _SAME_PORT = "LIBP2P_TCP_REUSEPORT"
 _NO_RELAY = Path(__file__).with_name("p2pd.json")
 
 _check_targets = functools.partial(check_patch_targets, tested_with="hivemind==1.1.12")
-_check_targets(DecentralizedAverager, "_register_allreduce_group(self, group_info)", "_shutdown(self, timeout)")
 _check_targets(PeerID, "__init__(self, peer_id_bytes)")
 _check_targets(PeerID(b""), "_bytes", "_b58_str")
-_check_targets(
-    P2P,
-    "_make_process_args(args, kwargs)",
-    "_add_protobuf_stream_handler(self, name, handler, input_protobuf_type, max_prefetch, balanced)",
-    "receive_raw_data(reader)",
-)
+_check_targets(P2P, "_make_process_args(args, kwargs)", "receive_raw_data(reader)")
 _check_targets(
     DHTProtocol,
     "update_routing_table(self, node_id, peer_id, responded)",
@@ -67,7 +52,6 @@ _original_arguments = P2P._make_process_args
 def patch_hivemind() -> None:
     ControlClient.__init__ = _patched_control_client_init
     P2P._make_process_args = staticmethod(_patched_make_process_args)
-    P2P._add_protobuf_stream_handler = add_stream_handler
     P2P.receive_raw_data = staticmethod(_patched_receive_raw_data)
     PeerID.__init__ = _patched_peer_id_init
     DHTProtocol.update_routing_table = _patched_update_routing_table
@@ -188,47 +172,3 @@ async def _patched_receive_raw_data(reader: asyncio.StreamReader) -> bytes:
     if num_bytes > _MAX_MESSAGE_BYTES:
         raise ValueError(f"a message of {num_bytes:,} bytes exceeds the limit of {_MAX_MESSAGE_BYTES:,}")
     return await asyncio.wait_for(reader.readexactly(num_bytes), _MESSAGE_S)
-
-
-class CleanShutdownMixin:
-    """A mix-in for hivemind's averagers: a shutdown cancels running all-reduces, and late parts are refused at once.
-
-    Without it, a shutdown during an all-reduce mistakes the future of the all-reduce for the all-reduce, so it ends
-    with a traceback and the groupmates are not told. A shutdown after the daemon has died also ends with a traceback.
-    And a part for an ended group waits for the next group, whose members are waiting for its sender, until one side
-    times out.
-    """
-
-    def __init__(self, *args: Any, **options: Any) -> None:
-        self._ended_groups: deque[bytes] = deque(maxlen=_MAX_ENDED_GROUPS)
-        super().__init__(*args, **options)
-
-    @contextlib.contextmanager
-    def _register_allreduce_group(self, group_info: GroupInfo) -> Iterator[None]:
-        averager: Any = super()
-        with averager._register_allreduce_group(group_info):
-            try:
-                yield
-            finally:
-                self._ended_groups.append(group_info.group_id)
-
-    async def rpc_aggregate_part(
-        self, stream: AsyncIterator[averaging_pb2.AveragingData], context: P2PContext
-    ) -> AsyncIterator[averaging_pb2.AveragingData]:
-        first = await anext(stream)
-        if first.group_id in self._ended_groups:
-            yield averaging_pb2.AveragingData(code=averaging_pb2.BAD_GROUP_ID)
-            # If this side closes the stream, libp2p's daemon drops data in flight in about one of 2,000 streams.
-            await asyncio.sleep(_LINGER_S)  # cancelled as soon as the caller closes it
-            return
-        averager: Any = super()
-        async for message in averager.rpc_aggregate_part(achain(as_aiter(first), stream), context):
-            yield message
-
-    async def _shutdown(self, timeout: float | None) -> None:
-        averager: Any = self
-        for future in list(averager._running_groups.values()):
-            if future.done() and not future.cancelled():
-                future.result().finalize(cancel=True)
-        with contextlib.suppress(OSError, P2PDaemonError, asyncio.TimeoutError):  # the daemon may be dead
-            await asyncio.wait_for(averager.remove_p2p_handlers(averager._p2p, namespace=averager.prefix), timeout)

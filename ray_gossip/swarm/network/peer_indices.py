@@ -90,18 +90,3 @@ def reserved_index(peer: bytes) -> int:
 def next_unclaimed_index(claimed: Iterable[int], *, first: int) -> int:
     """Returns the index after the highest claim that is not a reserved index."""
     return max([first, *(index + 1 for index in claimed if index < _FIRST_RESERVED)])
-
-
-def exchange_peer_indices(
-    dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float
-) -> dict[str, int]:
-    """Publishes this peer's index, and returns the index of each peer id once `count` peers have done the same."""
-    deadline = time.monotonic() + within_s
-    key = f"{run_id}.names"
-    expires = get_dht_time() + _CLAIM_TTL_S
-    dht.store(key, subkey=dht.peer_id.to_base58(), value=peer_index, expiration_time=expires, return_future=True)
-    while True:
-        indices = values_by_subkey(wait_for_dht(dht.get(key, latest=True, return_future=True), within_s=within_s))
-        if len(indices) >= count or time.monotonic() > deadline:
-            return indices
-        time.sleep(0.1)

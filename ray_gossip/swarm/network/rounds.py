@@ -24,11 +24,11 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.final_values import FinalValues
 from ray_gossip.swarm.codec.layouts import can_hold
 from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.codec.slices import MessageSlicer, Slices
@@ -41,13 +41,12 @@ from ray_gossip.swarm.network.connections import CONNECT_S, ConnectionPool
 from ray_gossip.swarm.network.donor import Donor
 from ray_gossip.swarm.network.downloader import TRANSFER_ERRORS
 from ray_gossip.swarm.network.hivemind_matchmaking import find_group_with_hivemind
-from ray_gossip.swarm.network.listening import TrainerTimes
 from ray_gossip.swarm.network.messenger import ANSWER_S, Messenger
 from ray_gossip.swarm.network.poller import Connection
 from ray_gossip.swarm.protocol.consensus_control import parameter_summary
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, Step, WantedReference
 from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, NOBODY, Group
-from ray_gossip.swarm.protocol.members import BUILT_GENERATION, NO_VERSION, FinalWorth, ReferenceVersion
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION, NO_VERSION, FinalWorth, PartialMean, ReferenceVersion
 from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, Header, header_to_wire
 from ray_gossip.swarm.protocol.peer import PeerProtocol
 from ray_gossip.swarm.protocol.round_decision import RoundDecision, decide_round
@@ -139,7 +138,7 @@ class RoundRunner:
     def run_round(self, request: RoundRequest) -> RoundResult:
         """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too."""
         membership, control, plan = self._membership, self._protocol.consensus_control, request.plan
-        self._samples.unsent = request.update_sample or self._samples.unsent
+        self._samples.unsent = request.attachment or self._samples.unsent
         if self._signals.has_listened:
             return RoundResult(round=request.round, outcome="alone", is_overtaken=True)
 
@@ -225,7 +224,7 @@ class RoundRunner:
         bits = round.plan.format.bits_per_parameter
         sample = self._samples.take_for_round(round.number, group_size=group_size, bits_per_parameter=bits)
         try:
-            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, update_sample=sample)
+            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, sample)
             formed = self._wait_for_group(round)
         finally:
             result.matchmaking_s += (formed_at := time.monotonic()) - started
@@ -243,7 +242,7 @@ class RoundRunner:
         self._signals.missing = NOBODY
         slices = self._slicer.split(sent, decision, round=round.number)
         result.is_only_sender = len(slices.part_bits) == 1
-        header = Header(group.id, round.weight_of(weight), update_sample=sample)
+        header = Header(group.id, round.weight_of(weight), attachment=sample)
         try:
             result.causes += self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
         except RoundAborted:
@@ -308,7 +307,7 @@ class RoundRunner:
     # ---- the group ------------------------------------------------------------------------------------------------
 
     def _propose_standing_group(
-        self, round: Round, sent: Tensor, weight: float, *, update_sample: bytes = b"", step_state: bytes = b""
+        self, round: Round, sent: Tensor, weight: float, attachment: bytes
     ) -> tuple[bytes, dict[str, Connection]]:
         """Sends this peer's header if its group stands. Returns the group's id, and the connections that it took."""
         with self._lock:
@@ -316,7 +315,7 @@ class RoundRunner:
         if found is None:
             return b"", {}
         (header, group), taken = found, {}
-        wire = header_to_wire(header._replace(update_sample=update_sample, step_state=step_state))
+        wire = header_to_wire(header._replace(attachment=attachment))
         parts = self._slicer.early_parts(sent, round.plan, group.members, round=round.number)
         for member in group.members:
             if (connection := self._poller.connections.get(member)) is not None:
@@ -431,7 +430,7 @@ class RoundRunner:
         outliers = self._name_members(dict.fromkeys(slices.outliers, Cause(Code.FAR_OUT))) if slices.outliers else ()
         if not slices.is_finite:
             raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
-        if comparison := self._samples.compare(header.update_sample, allreduce.update_samples):
+        if comparison := self._samples.compare(header.attachment, allreduce.attachments):
             self._comparisons.append(comparison)
         return outliers
 
@@ -506,14 +505,11 @@ class RoundRunner:
             self._catch_up.start(self._catch_up.after_round(round.number, axis, round.holders, reference_ids))
 
     def _choose_round_to_listen(self) -> Round | float:
-        signals, own = self._signals, self._membership.own
+        own = self._membership.own
         with self._lock:
             if not own.is_training or own.is_awaited or not (calls := self._protocol.rounds.calls):
                 return math.inf
-            trainer = TrainerTimes(
-                signals.trainer_pause_s, signals.usual_step_s, signals.running_step_s, bool(signals.is_between_steps)
-            )
-            return self.listener.choose_round(calls, trainer)
+            return self.listener.choose_round(calls, self._signals)
 
     def _listen_to_round(self, round: Round) -> None:
         """Takes part in a round without an update."""
@@ -536,7 +532,7 @@ class RoundRunner:
     # ---- the final average ----------------------------------------------------------------------------------------
 
     async def run_final_average(
-        self, *, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
+        self, *, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean.
 
@@ -559,11 +555,9 @@ class RoundRunner:
         await self.call(self._expect_final_steps)
 
         with self._lock:
-            self._membership.record_progress(local_step=local_step)
             transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
-            final = self._protocol.begin_final_average(
-                wait_s=wait_s, transfer_s=transfer_s, worth=worth, digest=digest, reference=reference
-            )
+            model = PartialMean(0, 1, 0, self._membership.own.generation, worth, digest, reference)
+            final = self._protocol.begin_final_average(model, wait_s=wait_s, transfer_s=transfer_s)
             if not is_finite:
                 final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
 
@@ -630,12 +624,12 @@ class RoundRunner:
     # ---- threads --------------------------------------------------------------------------------------------------
 
     def request_heartbeat(self) -> None:
-        """Asks the data thread for a heartbeat. Call it in the event loop, so that a heartbeat needs both threads."""
+        """Asks the data thread for a heartbeat."""
         os.eventfd_write(self._heartbeat_event, 1)
 
     def _record_heartbeat(self) -> None:
         os.eventfd_read(self._heartbeat_event)
-        self._signals.last_heartbeat_ns = time.monotonic_ns()
+        self._signals.has_heartbeat = True
 
     async def call(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
         """Lets the event loop run work in the data thread, between two rounds."""

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.swarm.codec.basis import BasisSource
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.link.ipc import FailedDownload, StateTransfer
 from ray_gossip.swarm.network.download_channels import BadTransferError
 from ray_gossip.swarm.network.downloader import MAX_DONORS, TRANSFER_ERRORS, Download, Downloader
@@ -44,9 +44,6 @@ class ModelDownload:
         own_state: this peer's, float32 [size]. Its parameters are not downloaded if the donor has the same.
         unaveraged_digest: the same for the tensors that are not averaged.
         generation: of this peer's weights. A model must not be of an earlier one, and a reference must be of the same.
-
-    Attributes:
-        donors: the peers that have offered their model.
     """
 
     def __init__(
@@ -68,18 +65,13 @@ class ModelDownload:
         self._unaveraged_digest = unaveraged_digest
         self._generation = generation
         self._num_parameters = downloader.layout.num_parameters
-        self.donors: list[str] = []
+        self._donors: list[str] = []  # that have offered their model
         self._has_seen_corruption = False  # a checksum does not show which of several donors is at fault
 
         # What has arrived so far, and the headers that describe it:
-        self._model = StateTransfer(local_step=0, state=torch.empty_like(own_state), layout=layout_digest)
+        self._model = StateTransfer(local_step=0, state=torch.empty_like(own_state))
         self._downloads: dict[SectionName, Download] = {}
         self._headers: dict[SectionName, TransferHeader] = {}
-
-    @property
-    def num_bytes(self) -> int:
-        """That it holds so far."""
-        return sum(each.section.num_bytes - sum(map(len, each.missing)) for each in self._downloads.values())
 
     async def run(self, asked: Sequence[str]) -> StateTransfer | FailedDownload:
         """Returns the model of one of these peers, preferably a current one.
@@ -93,7 +85,7 @@ class ModelDownload:
                 model = await self._try_donors(asked)
             return model
         finally:
-            await asyncio.gather(*map(self._downloader.release, {*self.donors}))
+            await asyncio.gather(*map(self._downloader.release, {*self._donors}))
 
     async def _try_donors(self, asked: Sequence[str]) -> StateTransfer | FailedDownload:
         why = "no other peer was found"
@@ -111,7 +103,7 @@ class ModelDownload:
 
         if others and others.keys() == {*asked}:
             raise next(iter(others.values()))
-        return FailedDownload(why)
+        return FailedDownload(why, sum(each.section.num_bytes - each.num_missing for each in self._downloads.values()))
 
     async def _download_from(self, donor: str, *, accepts_stale: bool) -> StateTransfer:
         began_at = time.monotonic()
@@ -135,11 +127,12 @@ class ModelDownload:
             is_current=header.is_current,
             generation=described.generation,
             origin=described.origin,
+            donors=tuple(dict.fromkeys([donor, *self._donors])),
         )
 
     async def _ask_for_offer(self, donor: str, request: OfferRequest) -> TransferHeader:
         header = await self._downloader.ask(donor, request, TransferHeader)
-        self.donors.append(donor)
+        self._donors.append(donor)
 
         size, theirs = len(self._own_state), header.num_elements
         if (theirs, header.layout) != (size, self._layout_digest):

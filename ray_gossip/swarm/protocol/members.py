@@ -105,7 +105,7 @@ class Member(NamedTuple):
     is_sitting_out: bool = False  # its groups meet without it while it catches up
     is_donating: bool = False  # a long download from it advances, so no wait for that may end
     max_silence_s: Annotated[float, Field(ge=0)] = 0.0  # before it counts as dead, if that is longer than usual
-    process: _Text = ""  # with gradients, the same in the swarms of all models of its script
+    process: _Text = ""  # with gradients, equal for all models of its script. With `engine=hivemind`, its id there
 
     @property
     def name(self) -> str:

@@ -53,7 +53,7 @@ _MAX_INT = 2**63  # TensorBoard accepts no larger integers
 _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
-_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
+_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdI")
 _PROPOSAL = struct.Struct("<5QIq")  # without its plan
 _PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBddBQId q???")  # aligned for the float32 that follows
 _GRADIENT_PLAN = struct.Struct("<QQq I?? xx")  # follows in a round of gradients
@@ -197,8 +197,7 @@ class Header(NamedTuple):
     group_id: bytes  # GROUP_ID_BYTES
     weight: float
     proposal: Packet | None = None  # a `Proposal` without its list of members, which `group_id` identifies
-    update_sample: bytes = b""  # see `mixing/update_samples.py`
-    step_state: bytes = b""  # in a round of gradients; see `swarm/gradients/step_state.py`
+    attachment: bytes = b""  # a sample of updates (`mixing/update_samples.py`), or with gradients a `StepState`
 
 
 class AbortMessage(NamedTuple):
@@ -320,9 +319,8 @@ def packet_from_wire(wire: bytes) -> Packet:
 
 def header_to_wire(header: Header) -> bytes:
     """Packs a header by hand, because msgpack and pydantic would take longer than the rest of a small round."""
-    extra = header.update_sample + header.step_state
-    wire = _HEADER.pack(header.group_id, header.weight, len(header.update_sample), len(extra))
-    wire += extra + bytes(-len(extra) % 4)
+    wire = _HEADER.pack(header.group_id, header.weight, len(header.attachment))
+    wire += header.attachment + bytes(-len(header.attachment) % 4)
     if header.proposal is None:
         return wire
     digest, progress, local_step, proposal = header.proposal
@@ -335,13 +333,12 @@ def header_to_wire(header: Header) -> bytes:
 def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     """Returns a header, and the bytes that follow it. Raises MalformedMessageError."""
     try:
-        group_id, weight, sample_size, size = _HEADER.unpack_from(wire)
+        group_id, weight, size = _HEADER.unpack_from(wire)
         if not 0 <= weight < math.inf:
             raise MalformedMessageError("its weight is out of range")
-        extra, rest = bytes(wire[_HEADER.size :][:size]), wire[_HEADER.size + size + -size % 4 :]
-        sample, step_state = extra[:sample_size], extra[sample_size:]
+        attachment, rest = bytes(wire[_HEADER.size :][:size]), wire[_HEADER.size + size + -size % 4 :]
         if not rest:
-            return Header(group_id, weight, None, sample, step_state), rest
+            return Header(group_id, weight, None, attachment), rest
 
         *counts, digest, generation = _PROPOSAL.unpack_from(rest)
         plan, rest = plan_from_wire(rest[_PROPOSAL.size :])
@@ -353,7 +350,7 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     latest_round, max_step, local_step, round, position = counts
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
-    return Header(group_id, weight, packet, sample, step_state), rest
+    return Header(group_id, weight, packet, attachment), rest
 
 
 def plan_to_wire(plan: RoundPlan) -> bytes:

@@ -15,7 +15,7 @@ from ray_gossip.config import Config
 from ray_gossip.swarm.protocol.consensus_control import ConsensusControl
 from ray_gossip.swarm.protocol.final_average import FinalAverage
 from ray_gossip.swarm.protocol.gradient_rounds import GradientRounds
-from ray_gossip.swarm.protocol.members import NO_VERSION, FinalWorth, Member, PartialMean, ReferenceVersion
+from ray_gossip.swarm.protocol.members import Member, PartialMean
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import Header, Packet, ParameterSummary, Proposal
 from ray_gossip.swarm.protocol.rounds import Rounds
@@ -48,16 +48,7 @@ class PeerProtocol:
         self.consensus_control = None if target is None else ConsensusControl(self.membership, target)
         self.final_average: FinalAverage | None = None
 
-    def begin_final_average(
-        self,
-        *,
-        wait_s: float,
-        transfer_s: float,
-        worth: FinalWorth,
-        digest: str = "",
-        reference: ReferenceVersion = NO_VERSION,
-    ) -> FinalAverage:
-        model = PartialMean(0, 1, 0, self.membership.own.generation, worth, digest, reference)
+    def begin_final_average(self, model: PartialMean, *, wait_s: float, transfer_s: float) -> FinalAverage:
         self.final_average = FinalAverage(self.membership, model, wait_s=wait_s, transfer_s=transfer_s)
         return self.final_average
 

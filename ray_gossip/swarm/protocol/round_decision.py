@@ -24,7 +24,6 @@ from ray_gossip.swarm.protocol.round_plan import (
     RoundPlan,
 )
 
-CHEAP_BUDGET = 16  # bits for each parameter. Two such rounds build a reference, sooner than any download would end
 _BACK_SOON = (Code.OTHER_VIEW, Code.AHEAD, Code.HAS_MET, Code.GAVE_UP)  # causes of an absence
 
 
@@ -90,10 +89,8 @@ def _keep_holders(group: Group) -> Group:
 
     best_worth = find_best([plan.worth for plan in plans])
     best = max(plans, key=rank)
-    senders = [plan for plan in supporters(best) if not plan.is_listening]
-    is_building = any(plan.format.bits == 32 for plan in senders)
-    is_cheap = min((plan.pace.bit_budget for plan in senders), default=0) >= CHEAP_BUDGET
-    if len(supporters(best)) < 2 or is_building or is_cheap:  # a new reference averages while it travels
+    is_building = any(plan.format.bits == 32 and not plan.is_listening for plan in supporters(best))
+    if len(supporters(best)) < 2 or is_building:  # a new reference averages while it travels
         return group
     return group.keep_only([each for each, plan in group.plans.items() if plan.reference_id == best.reference_id])
 

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import time
-from collections.abc import Container
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import pytest
 
 from ray_gossip.config import Config
-from ray_gossip.swarm.link.shared_memory import SharedSignals, SilenceTimer
-from ray_gossip.swarm.network.dht import wait_for_hung_process
+from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.swarm.link.shared_memory import SharedSignals
+from ray_gossip.swarm.network import network_server
 from ray_gossip.swarm.network.network_server import NetworkServer
+from tests.unit.fake_network import FakeNetwork
 
 
 class Clock:
@@ -27,34 +27,31 @@ class Clock:
         monkeypatch.setattr(time, "monotonic", lambda: self.now)
 
 
-def test_silence_is_measured_from_last_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock, silences = Clock(monkeypatch), []
-    heartbeat = SilenceTimer()
-    for beat in (1, 1, 1, 2, 2):
-        clock.now += 0.5
-        silences.append(heartbeat.silence_s(beat))
-    assert silences == [0.0, 0.5, 1.0, 0.0, 0.5]
+def watch(monkeypatch, pauses_s, *, beats=()):
+    """Returns the number of the check at which a client restarts its network process, or None."""
+    clock, network, restarts = Clock(monkeypatch), FakeNetwork(), []
+    network._process.exit_reason, network._begin_restart = "", restarts.append
+    for number, pause_s in enumerate(pauses_s):
+        clock.now += pause_s
+        if number in beats:
+            network.signals.has_heartbeat = True
+        NetworkClient.restart_if_dead_or_hung(network)
+        if restarts:
+            return number
+    return None
 
 
-def test_machine_suspend_does_not_count_as_missed_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silence_is_measured_from_last_heartbeat(monkeypatch):
+    assert watch(monkeypatch, [1.0] * 40, beats=[3, 10]) == 26
+
+
+def test_machine_suspend_does_not_count_as_missed_heartbeats(monkeypatch):
     """The whole machine is suspended for an hour, and this process resumes first."""
-    clock = Clock(monkeypatch)
-    heartbeat = SilenceTimer()
-    heartbeat.silence_s(1)
-    clock.now += 3600.0
-    assert heartbeat.silence_s(1) <= 5.0
-    clock.now += 0.5
-    assert heartbeat.silence_s(2) == 0.0
+    assert watch(monkeypatch, [1.0, 3600.0, *[1.0] * 14], beats=[0, 3]) is None
 
 
-def test_missed_heartbeats_are_detected_despite_long_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock(monkeypatch)
-    heartbeat = SilenceTimer()
-    heartbeat.silence_s(1)
-    for _ in range(7):
-        clock.now += 60.0
-        silent_s = heartbeat.silence_s(1)
-    assert silent_s > 30.0
+def test_missed_heartbeats_are_detected_despite_long_local_steps(monkeypatch):
+    assert watch(monkeypatch, [60.0] * 7) == 3
 
 
 def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,22 +70,25 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
     assert NetworkServer._busy_s(server, 8) == 0.0, "it listens instead"
 
 
-@pytest.mark.parametrize(("failures", "silent"), [({0}, None), (range(1000), "libp2p daemon")])
-def test_process_is_unresponsive_only_if_all_health_checks_fail(
-    failures: Container[int], silent: str | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ray_gossip.swarm.network.dht._PING_EVERY_S", 0.01)
-    asked = itertools.count()
+@pytest.mark.parametrize(("failures", "has_beaten"), [({0}, True), (range(10**6), False)])
+def test_heartbeats_stop_only_while_pings_fail(failures, has_beaten, monkeypatch):
+    monkeypatch.setattr(network_server, "_PING_S", 0.0)
+    monkeypatch.setattr(network_server, "_TICK_S", 0.0)
+    beats, asked = [], itertools.count()
 
-    async def get_visible_maddrs(latest: bool) -> None:
-        if next(asked) in failures:
+    async def ping(daemon):
+        if (number := next(asked)) == 5:
+            raise asyncio.CancelledError
+        if number in failures:
             raise ConnectionError("busy")
 
-    async def found() -> str | None:
-        dht = SimpleNamespace(run_coroutine=lambda *_, **__: asyncio.sleep(0))
-        daemon = SimpleNamespace(get_visible_maddrs=get_visible_maddrs)
-        with contextlib.suppress(asyncio.TimeoutError):
-            return await asyncio.wait_for(wait_for_hung_process(cast(Any, dht), cast(Any, daemon), silent_s=0.2), 0.6)
-        return None
-
-    assert asyncio.run(found()) == silent
+    server = SimpleNamespace(
+        _transport=SimpleNamespace(ping=ping),
+        _p2p=None,
+        _rounds=SimpleNamespace(request_heartbeat=lambda: beats.append(True)),
+        _membership=SimpleNamespace(own=SimpleNamespace(is_donating=False)),
+        _donor=SimpleNamespace(is_donating=False),
+    )
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(NetworkServer._heartbeat_loop(server))
+    assert any(beats) == has_beaten

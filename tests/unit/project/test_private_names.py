@@ -33,12 +33,12 @@ SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
 GRADIENT_TESTS = "swarm/test_gradients_as_ddp.py swarm/test_gradient_loops.py"
 USES = [
     # hivemind 1.1.12
-    Use("DecentralizedAverager", "_p2p _shutdown _register_allreduce_group _running_groups", HIVEMIND_TESTS),
+    Use("DecentralizedAverager", "_p2p _shutdown _running_groups", HIVEMIND_TESTS),
     Use("Optimizer", "_make_state_averager _update_global_epoch", HIVEMIND_TESTS),
     Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
     Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
     Use("PeerID, ControlClient", "_bytes _b58_str _pending_calls _handler_tasks", HIVEMIND_TESTS),
-    Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
+    Use("P2P", "_make_process_args", HIVEMIND_TESTS),
     # torch 2.14. `state/optimizers/eager.py` also relies on how optimizers call the compiler; see test_eager.py.
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
     Use("torch", "_foreach_mul _foreach_mul_ _foreach_sub_", "unit/swarm/codec/test_rescaling.py"),

@@ -5,11 +5,11 @@ from __future__ import annotations
 from torch import Tensor
 
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.layouts.low_rank import LowRankLayout
 from ray_gossip.swarm.codec.layouts.stripes import StripeLayout
 from ray_gossip.swarm.codec.message_layout import MessageLayout
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 # `MessageFormat.layout` is a position here. A group uses the last layout that it wants and that all members allow.

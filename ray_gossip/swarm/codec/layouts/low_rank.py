@@ -34,11 +34,10 @@ from ray_gossip.mixing.bit_budget import LOW_RANK_BITS
 from ray_gossip.state.tensors.flat_tensors import JoinedVectors
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.state.tensors.shard import PaddedTensors
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout, SentMessage
 from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, quantize, values_at_a_time
 from ray_gossip.swarm.codec.rank_rows import RankRows
-from ray_gossip.swarm.codec.reference import Reference
+from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.codec.tiles import Tile, TileLayout
 from ray_gossip.swarm.protocol.round_plan import LOW_RANK, MessageFormat, RoundPlan
 

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import functools
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import choose_bits
-from ray_gossip.state.tensors.device import CPU
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout, SentMessage
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
@@ -18,10 +17,9 @@ from ray_gossip.swarm.codec.quantization import (
     decode_change,
     dequantize,
     quantize,
-    values_at_a_time,
 )
-from ray_gossip.swarm.codec.rank_rows import Chunk
-from ray_gossip.swarm.codec.reference import Reference
+from ray_gossip.swarm.codec.rank_rows import Chunk, RankRows
+from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundPlan
 
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
@@ -126,12 +124,13 @@ class StripeLayout(MessageLayout):
     def add_to_vector(
         model: BlockLayout, values: Tensor, basis: BasisSource, format: MessageFormat, answer: Tensor
     ) -> BasisSource:
-        for rows, runs in _chunks(model):
-            mean, change = dequantize(answer[rows], format.bits), _new_rows(model, rows)
+        rows, views = _rows_on_host(model), values.split_with_sizes(model.tensors.sizes)
+        for chunk in rows.chunks:
+            mean = dequantize(answer[chunk.rows], format.bits)
+            change = mean.new_full((len(mean), *rows.shape[1:]), -0.0)  # which changes no bit of a value
             for stripes, positions in model.stripe_ranges(format):
                 change[:, stripes] = mean[:, positions]
-            for in_values, in_rows in runs:
-                values[in_values] += change.view(-1)[in_rows]
+            rows.add(views, chunk, change)
         return basis
 
 
@@ -143,25 +142,14 @@ def _hold_back_masks(differences: Tensor, reference: Tensor) -> None:
 
 def write_blocks(model: BlockLayout, values: Tensor, bits: int, *, out: Tensor, origin: Tensor | None = None) -> None:
     """Writes a vector of all parameters in host memory, or its difference from `origin`, to a message's blocks."""
-    for rows, runs in _chunks(model):
-        blocks = _new_rows(model, rows)
-        for in_values, in_rows in runs:
-            blocks.view(-1)[in_rows] = values[in_values] if origin is None else values[in_values] - origin[in_values]
-        quantize(blocks, bits, out=out[rows])
+    rows, sizes = _rows_on_host(model), model.tensors.sizes
+    views = values[: model.num_parameters].split_with_sizes(sizes)
+    origins = None if origin is None else origin.split_with_sizes(sizes)
+    for chunk in rows.chunks:
+        blocks = rows.read(views, chunk)
+        quantize(blocks.sub_(rows.read(origins, chunk)) if origins else blocks, bits, out=out[chunk.rows])
 
 
-def _new_rows(model: BlockLayout, rows: slice) -> Tensor:
-    """Returns blocks of -0.0, which changes no bit of a value to which it is added."""
-    return torch.full((rows.stop - rows.start, model.num_stripes, BLOCK), -0.0, dtype=torch.float32, device=CPU)
-
-
-def _chunks(model: BlockLayout) -> Iterator[tuple[slice, list[tuple[slice, slice]]]]:
-    """Yields a few rows, and where each tensor lies among the parameters and in these rows."""
-    tensors, row_size = model.tensors, model.row_size
-    num_rows = max(1, values_at_a_time(CPU) // row_size)
-    for first_row in range(0, model.num_rows, num_rows):
-        rows, runs = slice(first_row, min(model.num_rows, first_row + num_rows)), []
-        for index, span, place in tensors.padded.overlaps(rows.start * row_size, rows.stop * row_size):
-            first, size = tensors.packed.begins[index] + span.start, min(span.stop, tensors.sizes[index]) - span.start
-            runs.append((slice(first, first + size), slice(place.start, place.start + size)))
-        yield rows, runs
+@functools.lru_cache(1)
+def _rows_on_host(model: BlockLayout) -> RankRows:
+    return RankRows(model)

@@ -3,14 +3,13 @@
 import asyncio
 
 import pytest
-from hivemind.p2p import P2P, PeerID
+from hivemind.p2p import P2P
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
 from ray_gossip.swarm.access.auth_tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, TokenAuthenticator
 from ray_gossip.swarm.network.auth import TokenClient, require_tokens, take_auth_refusal_messages
-from tests.unit.asynchronous import asynchronous
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
 ENDPOINT = "DHTProtocol.rpc_store"
@@ -183,44 +182,3 @@ def test_large_messages_count_as_several_requests_toward_rate_limit():
     with pytest.raises(Refused):
         rates.admit_request(b"other")
     rates.admit_request(b"a third one")
-
-
-class Stream:
-    def __init__(self):
-        self.peer_id, self.reader, self.is_closed = PeerID(b"greedy"), asyncio.StreamReader(), False
-
-    def close(self):
-        self.is_closed = True
-
-
-@asynchronous
-async def test_open_streams_are_limited_per_peer():
-    class Daemon:
-        async def stream_handler(self, proto, handler, balanced):
-            self.handler = handler
-
-    daemon, secret, end = Daemon(), Secret.generate(), asyncio.Event()
-    opened = []
-
-    async def handler(stream, *_):
-        opened.append(stream)
-        await end.wait()
-
-    await TokenClient(daemon, TokenAuthenticator(secret, own=b"callee")).stream_handler("endpoint", handler)
-
-    def open_one(name):
-        stream = Stream()
-        stream.peer_id = PeerID(name)
-        stream.reader.feed_data(TokenAuthenticator(secret, own=name).sign_request(b"callee", "endpoint"))
-        return stream, asyncio.create_task(daemon.handler(stream, stream.reader, stream))
-
-    streams = [open_one(b"greedy") for _ in range(40)]
-    other, _ = open_one(b"other")
-    await asyncio.sleep(0.05)
-    assert (len(opened), other in opened) == (33, True)
-    assert sum(stream.is_closed for stream, _ in streams) == 8
-    end.set()
-    await asyncio.gather(*(task for _, task in streams))
-    last, ended = open_one(b"greedy")
-    await ended
-    assert last in opened

@@ -4,10 +4,11 @@ import pytest
 import torch
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.layouts import add_answer, stripes
+from ray_gossip.swarm.codec import rank_rows
+from ray_gossip.swarm.codec.layouts import add_answer
 from ray_gossip.swarm.codec.layouts.stripes import write_blocks
 from ray_gossip.swarm.codec.quantization import BLOCK, quantize
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, RoundPlan
 from tests.unit.swarm.codec.local_swarm import LocalPeer
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("each_arithmetic")
 
 @pytest.fixture(params=[(1,), (20_001,), (3, BLOCK, 9_999, 1, BLOCK + 1, 12_345)], ids=str)
 def peer(request, monkeypatch):
-    monkeypatch.setattr(stripes, "values_at_a_time", lambda device: 3000)  # several chunks
+    monkeypatch.setattr(rank_rows, "values_at_a_time", lambda device: 3000)  # several chunks
     torch.manual_seed(0)
     weights = [torch.randn(size) for size in request.param]
     weights[-1][::7] = -0.0

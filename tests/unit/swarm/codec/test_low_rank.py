@@ -10,9 +10,9 @@ from ray_gossip import config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.state.tensors.host_link import HostLink
-from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.layouts import add_answer, low_rank
 from ray_gossip.swarm.codec.planning import RoundConditions
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.tiles import TileLayout
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
 

@@ -14,7 +14,6 @@ from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import load_from_memfd, save_to_memfd
 from ray_gossip.system import usage
-from tests.unit.members import member
 from tests.unit.swarm.joining.test_joining import ScriptedNetwork, entry
 from tests.unit.swarm.network.local_donors import DonorStub, download
 
@@ -243,7 +242,7 @@ def test_joining_peer_warns_and_continues_after_malformed_optimizer_state(damage
 
 def test_missing_optimizer_state_is_reported_only_once():
     own = Peer(Adam)
-    answers = [[member("B", 1)], own.download(Peer(None))]
+    answers = [own.download(Peer(None))]
     network = ScriptedNetwork(*answers, *answers)
     joining = entry(network, own.snapshot)
     joining._download_from_advanced_peer()

@@ -147,10 +147,14 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
     for remembered in sick.optimizer.state.values():
         remembered["exp_avg"].fill_(1e30)
     memory = export_optimizer_state(donor.optimizer) if gives_memory else {}
-    given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
+    given = StateTransfer(
+        local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None, donors=("B",)
+    )
     snapshot = Snapshot(torch.empty(sick.averaged.size), averaging_state=dict, usual_step_s=lambda: 0.0)
     snapshot.attach(sick)
-    assert entry(ScriptedNetwork([member("B", 1)], given, "done"), snapshot)._download_from_advanced_peer() == "peer-01"
+    joiner = entry(ScriptedNetwork(MembershipView((member("B", 1),)), given, "done"), snapshot)
+    joiner._has_joined = True
+    assert joiner._download_from_advanced_peer() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))
     found = export_optimizer_state(sick.optimizer)
     assert bool(sick.optimizer.state) == gives_memory

@@ -5,6 +5,7 @@ import contextlib
 import math
 import random
 import socket
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -64,8 +65,10 @@ def connected(mbit_per_s, latency_s=0.0):
         try:
             yield link, own, remote, threads
         finally:
-            link.close()
-            running.result(30)
+            link._submit(sys.exit)
+            assert isinstance(running.exception(30), SystemExit)
+            for pipe in link._pipes.values():
+                pipe.source.close()
 
 
 def send_and_close(sender, data):

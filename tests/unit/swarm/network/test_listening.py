@@ -1,6 +1,7 @@
 """When a peer listens, and the memory for the means that it keeps."""
 
 import math
+from collections import namedtuple
 
 import pytest
 import torch
@@ -9,12 +10,13 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.network.listening import Listener, TrainerTimes
+from ray_gossip.swarm.network.listening import Listener
 from ray_gossip.swarm.protocol.messages import Proposal, Stage
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, PacePlan, RoundPlan
 
 LAYOUT = BlockLayout(1000, 1000)
 PLAN = RoundPlan(LAYOUT.whole_format(4), reference_id=7, pace=PacePlan(interval_s=1.0))
+TrainerTimes = namedtuple("TrainerTimes", "trainer_pause_s usual_step_s running_step_s is_between_steps")
 PAUSED = TrainerTimes(100.0, 1.0, 1.0, False)
 
 

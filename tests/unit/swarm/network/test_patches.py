@@ -5,18 +5,14 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from hivemind import DecentralizedAverager
-from hivemind.averaging.group_info import GroupInfo
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID, RoutingTable
 from hivemind.p2p import P2P, PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.p2p.p2p_daemon_bindings.utils import write_unsigned_varint
 from hivemind.proto import averaging_pb2, dht_pb2, p2pd_pb2
-from hivemind.proto.averaging_pb2 import AVERAGED_PART, CANCELLED, AveragingData
 
 from ray_gossip.swarm.network import patches
-from ray_gossip.swarm.network.patches import CleanShutdownMixin
 from tests.unit.asynchronous import asynchronous
 
 
@@ -77,34 +73,6 @@ async def test_cancelled_request_leaves_no_handler_task():
     pipe.reader.feed_eof()
     await reading
     assert not client._handler_tasks
-
-
-class Met:
-    """An averager that has ended a round, and waits for the next group to be complete."""
-
-    _register_allreduce_group = DecentralizedAverager._register_allreduce_group
-    rpc_aggregate_part = DecentralizedAverager.rpc_aggregate_part
-
-    def __init__(self):
-        self._running_groups, self._pending_groups_registered = {}, asyncio.Event()
-
-
-class PatchedMet(CleanShutdownMixin, Met):
-    pass
-
-
-@asynchronous
-async def test_tensor_part_for_finished_round_is_rejected_immediately():
-    averager = PatchedMet()
-    with averager._register_allreduce_group(GroupInfo(b"ended", (), ())):
-        averager._running_groups[b"ended"].set_result(None)
-    averager._pending_groups_registered.clear()
-
-    async def parts():
-        yield averaging_pb2.AveragingData(group_id=b"ended")
-
-    answers = averager.rpc_aggregate_part(parts(), None)
-    assert (await asyncio.wait_for(anext(answers), 5.0)).code == averaging_pb2.BAD_GROUP_ID
 
 
 class Protocol:
@@ -188,88 +156,3 @@ async def test_receiving_incomplete_message_times_out(monkeypatch):
     reader.feed_data((1000).to_bytes(8, "big") + b"not all of it")
     with pytest.raises(asyncio.TimeoutError):
         await patches._patched_receive_raw_data(reader)
-
-
-# The handler of streaming RPCs, on in-memory streams.
-
-
-MANY = 50  # messages: more than the handler prefetches
-
-
-class Written:
-    """A stream writer that collects its content."""
-
-    def __init__(self):
-        self.content, self.is_closed = b"", False
-
-    def write(self, content):
-        self.content += content
-
-    async def drain(self):
-        pass
-
-    def close(self):
-        self.is_closed = True
-
-
-async def answers_to(handler, *, num_messages=MANY, is_closed=False):
-    """Returns the answers that a caller gets after sending `num_messages`. Raises TimeoutError if they never end."""
-    registered = []
-
-    async def add(name, handle, balanced):
-        registered.append(handle)
-
-    peer = SimpleNamespace(peer_id="here", add_binary_stream_handler=add)
-    await P2P._add_protobuf_stream_handler(peer, "name", handler, AveragingData)
-    sent, heard = Written(), Written()
-    for number in range(num_messages):
-        await P2P.send_protobuf(AveragingData(weight=number), sent)
-    reader = asyncio.StreamReader()
-    reader.feed_data(sent.content)
-    if is_closed:
-        reader.feed_eof()
-    await asyncio.wait_for(registered[0](SimpleNamespace(peer_id="there"), reader, heard), 1.0)
-    assert heard.is_closed
-    answers = asyncio.StreamReader()
-    answers.feed_data(heard.content)
-    answers.feed_eof()
-    found = []
-    while not answers.at_eof():
-        answer, error = await P2P.receive_protobuf(AveragingData, answers)
-        found.append(error.message if answer is None else answer.code)
-    return found
-
-
-async def reads_one(stream, context):
-    await anext(stream)
-    await asyncio.sleep(0.05)  # the prefetch queue fills up meanwhile
-    yield AveragingData(code=CANCELLED)
-
-
-@pytest.mark.usefixtures("uvloop_policy")
-def test_stream_closes_after_response_despite_unread_requests():
-    assert asyncio.run(answers_to(reads_one)) == [CANCELLED]
-
-
-@pytest.mark.usefixtures("uvloop_policy")
-def test_stream_handler_error_reaches_caller():
-    async def fails(stream, context):
-        yield AveragingData(code=AVERAGED_PART)
-        raise ValueError("no such model")
-
-    assert asyncio.run(answers_to(fails)) == [AVERAGED_PART, "no such model"]
-
-
-@pytest.mark.usefixtures("uvloop_policy")
-def test_stream_handler_stops_when_caller_disconnects():
-    ended = []
-
-    async def waits(stream, context):
-        try:
-            yield AveragingData(code=AVERAGED_PART)
-            await asyncio.Event().wait()
-        finally:
-            ended.append(True)
-
-    assert asyncio.run(answers_to(waits, num_messages=1, is_closed=True)) == [AVERAGED_PART]
-    assert ended == [True]

@@ -50,7 +50,6 @@ def a_model(size: int) -> StateTransfer:
         unaveraged_tensors=REST,
         optimizer_state=MEMORY,
         averaging_state={"gains": KEPT},
-        layout="abc",
     )
 
 
@@ -58,7 +57,7 @@ def test_received_model_matches_sent_model_bitwise() -> None:
     given = a_model(123_456)
     arrived = download(DonorStub(given, BlockLayout(123_456, 100_001), layout_digest="abc"), layout_digest="abc")
     assert arrived.unaveraged_tensors is not None
-    assert (arrived.local_step, arrived.layout, list(arrived.unaveraged_tensors)) == (300, "abc", list(REST))
+    assert (arrived.local_step, arrived.donors, list(arrived.unaveraged_tensors)) == (300, ("0",), list(REST))
     assert torch.equal(arrived.state, given.state)
     assert torch.equal(arrived.averaging_state["gains"], KEPT)
     for name, tensor in REST.items():

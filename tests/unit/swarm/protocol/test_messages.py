@@ -164,7 +164,7 @@ HEADER = Header(
 GRADIENTS_PROPOSAL = Proposal(
     Stage(7), plan=change_plan(HEADER_PLAN, kind="gradients", history=HISTORY, trained_ms=40, is_behind=True)
 )
-GRADIENTS_HEADER = HEADER._replace(proposal=HEADER.proposal._replace(message=GRADIENTS_PROPOSAL), step_state=b"state")
+GRADIENTS_HEADER = HEADER._replace(proposal=HEADER.proposal._replace(message=GRADIENTS_PROPOSAL), attachment=b"state")
 each_header = pytest.mark.parametrize("valid", [HEADER, GRADIENTS_HEADER], ids=["weights", "gradients"])
 
 

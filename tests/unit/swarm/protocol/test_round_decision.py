@@ -8,7 +8,7 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES
-from ray_gossip.swarm.protocol.round_decision import CHEAP_BUDGET, decide_round
+from ray_gossip.swarm.protocol.round_decision import decide_round
 from ray_gossip.swarm.protocol.round_plan import LOW_RANK, NO_REFERENCE
 from tests.unit.members import LASTING_PLAN, change_plan
 
@@ -45,7 +45,7 @@ def decide(plans, *, can_hold=lambda format: True, **options):
         pytest.param([plan(1), plan(2), plan(3)], "ABC", id="all differ"),
         pytest.param([plan(1), plan(1), plan(2, asks_to_rebuild=True)], "ABC", id="one cannot catch up"),
         pytest.param([plan(1, bits=32)] * 2 + [plan(2)], "ABC", id="still building"),
-        pytest.param([plan(1, bit_budget=CHEAP_BUDGET)] * 2 + [plan(2)], "ABC", id="fast link"),
+        pytest.param([plan(1, bit_budget=32)] * 2 + [plan(2)], "AB", id="fast link"),
         pytest.param([plan(each, kind="common") for each in (1, 1, 2)], "ABC", id="groups that change"),
     ],
 )
