@@ -22,6 +22,8 @@ HEADROOM = 1.005  # the scale may be rounded down by 0.4 %, and must not clip ev
 TINY = 2.0**-126  # the smallest normal float32
 MAX_SPACING = 2.0**61  # between two-bit levels; it caps the norm of a block, which can overflow to infinity
 ROOT_BITS = (8, 16)  # see `quantize_gradients`
+# By bits: the largest residual of a block, relative to its largest gradient. That is about eight usual ones.
+MAX_RESIDUALS = {2: 8.0, 4: 2.0**-1, 8: 2.0**-3, 16: 2.0**-11, 32: 0.0}
 MAX_SKETCHED = 1e15  # the squares of a sample of such values still have a sum in float32
 
 # Arguments that are packed into bytes. A table is a sequence of PIECE or PART.
@@ -360,10 +362,12 @@ def _magnitudes(values: Value) -> Value:
 
 def _small_residual(gradients: Value, residual: Value, bits: int) -> Value:
     """Returns what `add_residual` adds."""
-    limits = _magnitudes(gradients)
+    limits, errors = _magnitudes(gradients), _magnitudes(residual)
+    largest = limits.reduce(ir.maximum)
     if bits not in ROOT_BITS:
-        limits = ir.where(limits.equals(0), limits, limits.reduce(ir.maximum))
-    return ir.where(_magnitudes(residual) < limits, residual, 0)
+        limits = ir.where(limits.equals(0), limits, largest)
+    is_usual = errors.reduce(ir.maximum).view("float") < largest.view("float") * MAX_RESIDUALS[bits]
+    return ir.where(is_usual, ir.where(errors < limits, residual, 0), 0)
 
 
 def _choose_spacing(values: Value, bits: int) -> Value:

@@ -30,7 +30,16 @@ from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
-from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, ROOT_BITS, SAMPLE, TINY
+from ray_gossip.swarm.codec.kernels import (
+    FRAGMENT,
+    HEADROOM,
+    MAX_RESIDUALS,
+    MAX_SKETCHED,
+    MAX_SPACING,
+    ROOT_BITS,
+    SAMPLE,
+    TINY,
+)
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.tiles import TileLayout
 from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundKind
@@ -174,12 +183,15 @@ def add_residual(gradients: Tensor, residual: Tensor, bits: int) -> None:
 
     Such an error stems from a spike that the loop has skipped or clipped, or from a weight that it has pruned since.
     With two or four bits, small values get through only as a sum of errors. There, the largest value of the block is
-    the limit, except for a zero.
+    the limit, except for a zero. A block that shows a spike drops all its errors, because the small ones stem from it
+    too.
     """
-    limits = gradients.abs()
+    limits, errors = gradients.abs(), residual.abs()
+    largest = limits.amax(dim=-1, keepdim=True)
     if bits not in ROOT_BITS:
-        limits = limits.amax(dim=-1, keepdim=True).where(limits > 0, 0)
-    gradients.add_(residual.where(residual.abs() < limits, 0))
+        limits = largest.where(limits > 0, 0)
+    is_usual = errors.amax(dim=-1, keepdim=True) < largest * MAX_RESIDUALS[bits]
+    gradients.add_(residual.where((errors < limits).logical_and_(is_usual), 0))
 
 
 def decode_change(answer: Tensor, agreed: MessageFormat, sent: Tensor, sent_bits: int) -> Tensor:

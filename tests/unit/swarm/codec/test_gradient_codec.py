@@ -78,6 +78,16 @@ def test_overflow_or_spike_reaches_all_and_leaves_no_trace(bits, factor):
     assert average(members, gradients, bits).norm().item() == pytest.approx(gradients.mean(0).norm().item(), rel=0.2)
 
 
+@pytest.mark.parametrize("bits", [8, 4, 2])
+def test_gradient_after_a_large_one_is_as_exact_as_any(bits):
+    gradients = torch.randn(3, 90, 101)
+    usual_error = (average(make_group(), gradients, bits) - gradients.mean(0)).norm()
+
+    members = make_group()
+    average(members, 500 * torch.randn_like(gradients), bits)
+    assert (average(members, gradients, bits) - gradients.mean(0)).norm() < 1.2 * usual_error
+
+
 def test_zeros_stay_zeros_and_missing_gradients_count_as_zeros():
     members, gradients = make_group(), torch.randn(3, 90, 101)
     torch.testing.assert_close(average(members, [None, gradients[1], None], 8), gradients[1] / 3, atol=0.005, rtol=0.04)
