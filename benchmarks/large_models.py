@@ -212,6 +212,7 @@ def measure_launches() -> dict[str, dict[str, float]]:
     peers = {
         "ResNet-18, channels_last": LonePeer(*build_resnet18("channels_last")),
         "the same, with a sketch": LonePeer(*build_resnet18("channels_last"), is_sampled=True),
+        "the same, low rank": LonePeer(*build_resnet18("channels_last"), rank=32),
         "ResNet-18, contiguous": LonePeer(*build_resnet18("contiguous_format")),
         "GPT-2, float32": LonePeer(*build_gpt2(torch.float32)),
         "GPT-2, low rank": LonePeer(*build_gpt2(torch.float32), rank=GPT2_RANK),

@@ -74,7 +74,11 @@ class LonePeer:
 
 
 def build_resnet18(memory_format: str) -> tuple[nn.Module, Optimizer]:
-    options = config.load(overrides=["model.name=resnet18"]).model
+    return build_resnet(memory_format, "resnet18")
+
+
+def build_resnet(memory_format: str, name: str) -> tuple[nn.Module, Optimizer]:
+    options = config.load(overrides=[f"model.name={name}"]).model
     model: Any = models.build(options, in_shape=(3, 32, 32), num_classes=10, seed=0)
     model.to("cuda", memory_format=getattr(torch, memory_format))
     return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)

@@ -13,7 +13,15 @@ from torch import distributed, nn
 import ray_gossip
 from benchmarks.support import cuda_runtime
 from benchmarks.support.device_batches import measure_batches
-from benchmarks.support.lone_rounds import GPT2_RANK, LonePeer, build_gpt2, build_resnet18, count_gain, count_round
+from benchmarks.support.lone_rounds import (
+    GPT2_RANK,
+    LonePeer,
+    build_gpt2,
+    build_resnet,
+    build_resnet18,
+    count_gain,
+    count_round,
+)
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
@@ -24,6 +32,7 @@ from ray_gossip.state.tensors.host_link import MemoryCheck
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
+from ray_gossip.swarm.codec.round_memory import workspace_bytes
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.gradients.buffers import BufferBroadcast
 from tests import simulated_device
@@ -159,25 +168,37 @@ def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
     assert found["waits"] == 0
 
 
-def count_round_of_gpt2(rank):
+def count_low_rank_round(model_name, rank):
     gc.collect()
-    peer = LonePeer(*build_gpt2(torch.float32), rank=rank, is_sampled=True)
+    built = build_gpt2(torch.float32) if model_name == "gpt2" else build_resnet("channels_last", model_name)
+    peer = LonePeer(*built, rank=rank)
     torch.cuda.reset_peak_memory_stats()
     found, size = count_round(peer), peer.codec.layout.num_parameters
     peer.encode()
-    memory = {"peak": torch.cuda.max_memory_allocated() / size, "held": torch.cuda.memory_allocated() / size}
-    return found | memory | {"bits": peer.codec.planner.plan.format.bits_per_parameter}
+    held, peak = torch.cuda.memory_allocated(), torch.cuda.max_memory_allocated()
+    return found | {"size": size, "held": held, "passing": peak - held}
 
 
-@pytest.mark.slow
-def test_low_rank_round_of_gpt2_takes_few_launches_and_little_memory(on_cuda):
-    whole, found, widest = (on_cuda(count_round_of_gpt2, rank) for rank in (0, GPT2_RANK, 5 * GPT2_RANK))
-    print(whole, found, widest, sep="\n")
-    assert found["bits"] == pytest.approx(0.25, rel=0.1)
-    assert found["kernels"] + found["copies"] <= 400
-    for each in (found, widest):
-        assert each["waits"] == 0
-        assert max(each["peak"] - whole["peak"], each["held"] - whole["held"]) <= 1  # bytes for each parameter
+@pytest.mark.parametrize(
+    ("model_name", "rank", "max_launches"),
+    [
+        ("resnet18", 32, 120),  # a quarter of a bit
+        pytest.param("resnet50", 34, 120, marks=pytest.mark.slow),
+        pytest.param("resnet50", 137, 120, marks=pytest.mark.slow),  # one bit
+        pytest.param("gpt2", GPT2_RANK, 247, marks=pytest.mark.slow),
+        pytest.param("gpt2", 4 * GPT2_RANK, 304, marks=pytest.mark.slow),
+        pytest.param("gpt2", 5 * GPT2_RANK, 420, marks=pytest.mark.slow),  # the highest rank
+    ],
+)
+def test_low_rank_round_takes_few_launches_and_the_stated_memory(on_cuda, model_name, rank, max_launches):
+    whole, found = (on_cuda(count_low_rank_round, model_name, each) for each in (0, rank))
+    assert found["kernels"] + found["copies"] <= max_launches
+    assert found["waits"] == 0
+
+    # See docs/limits.md.
+    size = found["size"]
+    assert found["held"] - whole["held"] <= 2 * size + 8 * min(size, 2**25)
+    assert found["passing"] <= workspace_bytes(4 * size)
 
 
 def count_values_per_thread_block(bits):

@@ -90,14 +90,19 @@ def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
         squared_length = torch.linalg.vector_norm(levels, dim=-1, keepdim=True).square_().clamp_(min=1)
         torch.div(levels.mul_(values).sum(dim=-1, keepdim=True), squared_length, out=scales)
         return
-    # This norm saves a launch, but a CPU does not vectorize it.
-    largest = values.abs().amax(dim=-1) if values.is_cpu else torch.linalg.vector_norm(values, math.inf, dim=-1)
+    largest = largest_magnitude(values, dim=-1)
     torch.mul(largest[..., None], HEADROOM / (half - 0.5 if bits == 4 else half - 1), out=scales)
     levels = values.div(scales.clamp(min=TINY))
     if bits == 4:
         _pack(levels.add_(half - 0.5), bits, out=codes)
     else:
         codes.view(_INTEGERS[bits]).copy_(levels.round_())
+
+
+def largest_magnitude(values: Tensor, *, dim: int) -> Tensor:
+    """The norm saves a launch, but a CPU does not vectorize it."""
+    largest: Tensor = values.abs().amax(dim) if values.is_cpu else torch.linalg.vector_norm(values, math.inf, dim)
+    return largest
 
 
 def quantize_without_bias(values: Tensor, random: np.random.Generator, *, out: Tensor) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -40,6 +41,9 @@ class RankRows:
         ends = map(shard.count_before, model.tensors.packed.begins)
         self.tensors = PaddedTensors((end - begin for begin, end in itertools.pairwise(ends)), BLOCK)
         self.shape = (-(-self.tensors.padded.size // model.row_size), model.num_stripes, BLOCK)
+        padded_ends = [*self.tensors.padded.begins[1:-1], math.prod(self.shape)]
+        places = zip(self.tensors.padded.begins, self.tensors.sizes, padded_ends, strict=False)
+        self._sizes_and_gaps = [each for begin, size, end in places for each in (size, end - begin - size)]
         self.has_masks = False
         self.move_to(HostLink())
 
@@ -79,8 +83,7 @@ class RankRows:
 
     def split(self, blocks: Tensor) -> list[Tensor]:
         """Returns a view of each tensor."""
-        flat, tensors = blocks.view(-1), self.tensors
-        return [flat.narrow(0, *place) for place in zip(tensors.padded.begins, tensors.sizes, strict=False)]
+        return [*blocks.view(-1).split_with_sizes(self._sizes_and_gaps)[::2]]
 
     @torch.inference_mode(False)
     def new_blocks(self) -> Tensor:

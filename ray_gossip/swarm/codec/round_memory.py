@@ -24,8 +24,8 @@ def codec_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: i
 
 
 def workspace_bytes(state_bytes: float) -> int:
-    """Returns the temporary memory of a device for quantizing."""
-    return min(640 * 2**20, int(5 * state_bytes))
+    """Returns the temporary memory of a device for a round. Low rank needs the most."""
+    return min(640 * 2**20, int(7 * state_bytes))
 
 
 def gain_memory_bytes(gossip: GossipConfig, state_bytes: float, *, has_adam: bool) -> int:

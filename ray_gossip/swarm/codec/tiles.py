@@ -10,7 +10,9 @@ process treats it like any fragment. A stripe holds the coefficients of all tile
 
 from __future__ import annotations
 
+import itertools
 import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -22,31 +24,29 @@ from ray_gossip.swarm.codec.kernels import BLOCK
 _MIN_WIDTH = 16  # of a matrix
 _MAX_ASPECT = 4  # of a tile. The two sides of a longer one would give rounds of very unequal length
 _MAX_TILE_SIZE = 2**25  # bounds the temporary memory
+_MAX_RARE_SIZE, _MAX_RARE_TOTAL = 2**23, 2**25  # values of all matrices of one rare shape, and of all such shapes
 _WHOLE_VECTORS_SHARE = 1 / 16  # a message with this share of the model's values holds all vectors...
 _MAX_VECTOR_SHARE = 1 / 4  # ...unless they would take more than this, relative to the tiles
 
 
 class Tile(NamedTuple):
-    """A part of a matrix. Tiles that are sorted can be processed in batches."""
+    """A part of a matrix."""
 
     shape: tuple[int, int]
     is_flipped: bool  # it takes the sides in the other order
     tensor_index: int
     offset: int  # of its first value in the tensor
     stride: int  # the length of the matrix's rows
+    is_rare: bool  # the tensors of its matrix's shape are too small together to be worth launches of their own
 
     def view(self, vectors: Sequence[Tensor]) -> Tensor:
         """Returns its values, given those of each tensor as a vector."""
         vector = vectors[self.tensor_index]
         return vector.as_strided(self.shape, (self.stride, 1), vector.storage_offset() + self.offset)
 
-    def is_transposed(self, side: int) -> bool:
-        """Returns whether the basis multiplies the transposed tile."""
-        return bool(side) != self.is_flipped
-
     def length(self, side: int) -> int:
         """Returns its coefficients for one direction. That is also the length of the other side's directions."""
-        return self.shape[not self.is_transposed(side)]
+        return self.shape[bool(side) == self.is_flipped]
 
     def num_blocks(self, side: int) -> int:
         return math.ceil(self.length(side) / BLOCK)
@@ -65,7 +65,10 @@ class TileLayout:
     """
 
     def __init__(self, shapes: Sequence[Sequence[int]]) -> None:
-        self.tiles = _balance_sides([tile for index, shape in enumerate(shapes) for tile in _cut(index, shape)])
+        matrices = [(math.prod(shape[:1]), math.prod(shape[1:])) for shape in shapes]
+        rare = _find_rare_shapes(matrices)
+        cut = [tile for index, shape in enumerate(matrices) for tile in _cut(index, *shape, is_rare=shape in rare)]
+        self.tiles = sorted(_balance_sides(cut), key=_batch_order)
         self.num_tile_rows = [sum(tile.num_blocks(side) for tile in self.tiles) for side in (0, 1)]
         mean_tile_rows = sum(self.num_tile_rows) / 2
 
@@ -90,8 +93,14 @@ class TileLayout:
         return self.num_tile_rows[side] + self.num_vector_rows
 
 
-def _cut(index: int, shape: Sequence[int]) -> Iterator[Tile]:
-    height, width = math.prod(shape[:1]), math.prod(shape[1:])
+def _find_rare_shapes(matrices: Sequence[tuple[int, int]]) -> set[tuple[int, int]]:
+    sizes = sorted((count * math.prod(shape), shape) for shape, count in Counter(matrices).items())
+    totals = itertools.accumulate(size for size, _ in sizes)
+    pairs = zip(sizes, totals, strict=True)
+    return {shape for (size, shape), total in pairs if size <= _MAX_RARE_SIZE and total <= _MAX_RARE_TOTAL}
+
+
+def _cut(index: int, height: int, width: int, *, is_rare: bool) -> Iterator[Tile]:
     short, long = sorted((height, width))
     if short < _MIN_WIDTH:
         return
@@ -101,13 +110,13 @@ def _cut(index: int, shape: Sequence[int]) -> Iterator[Tile]:
     for begin in range(0, long, step):
         length = min(step, long - begin)
         if height > width:
-            yield Tile((length, width), False, index, begin * width, width)
+            yield Tile((length, width), False, index, begin * width, width, is_rare)
         else:
-            yield Tile((height, length), False, index, begin, width)
+            yield Tile((height, length), False, index, begin, width, is_rare)
 
 
 def _balance_sides(tiles: Sequence[Tile]) -> list[Tile]:
-    """Flips tiles so that the messages of both sides are about equally long, and sorts them."""
+    """Flips tiles so that the messages of both sides are about equally long."""
 
     def surplus(tile: Tile) -> int:
         return tile.num_blocks(0) - tile.num_blocks(1)
@@ -116,4 +125,10 @@ def _balance_sides(tiles: Sequence[Tile]) -> list[Tile]:
     for tile in sorted(tiles, key=lambda each: -abs(surplus(each))):
         balanced.append(tile._replace(is_flipped=total * surplus(tile) > 0))
         total += surplus(balanced[-1])
-    return sorted(balanced)
+    return balanced
+
+
+def _batch_order(tile: Tile) -> tuple[object, ...]:
+    """Makes neighbours of the tiles that need little padding to get one shape: wide, small, and then tall."""
+    first, second = tile.length(0), tile.length(1)
+    return not tile.is_rare, (-1 if first > second else 1) * max(first, second), min(first, second), tile

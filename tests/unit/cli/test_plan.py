@@ -374,7 +374,7 @@ def test_plan_explains_traffic_and_memory_of_sharded_peer(capsys):
     (row,) = (line for line in out.splitlines() if line.startswith("MB sent per round"))
     assert [float(cell) for cell in row.split()[-2:]] == [4 * 2 * (size - 1) / size for size in (2, 4)]
     assert "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times" in out
-    assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.016", "0.01"]
+    assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.016", "0.014"]
 
 
 RESNET_BYTES = 4 * 11.2e6

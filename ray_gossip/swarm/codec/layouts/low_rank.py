@@ -8,9 +8,10 @@
 
 So each round is one power iteration. The basis costs no bytes, and what it misses stays in `x_i - r`.
 
-Devices round sums differently. So the basis is computed in float64, and both factors of `B^T m` are rounded to 11 bits.
-That product is then exact in float32 and in TF32, and references almost always keep equal bits. Downloads and the final
-average check that, and cost more otherwise. Rounds do not need it, because a basis depends on nothing but one answer.
+Devices round sums differently. So the factors of each product that leads to a reference are rounded to 11 bits. It is
+then exact in float32 and in TF32, and only norms and a small factorization need float64. References almost always keep
+equal bits. Downloads and the final average check that, and cost more otherwise. Rounds do not need it, because a basis
+depends on nothing but one answer.
 
 References:
     Vogels et al., PowerSGD, https://arxiv.org/abs/1905.13727, and Zhang et al., ACP-SGD,
@@ -20,10 +21,9 @@ References:
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
+import weakref
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -31,55 +31,26 @@ from torch import Tensor
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS
-from ray_gossip.state.tensors.flat_tensors import JoinedVectors
 from ray_gossip.state.tensors.host_link import HostLink
-from ray_gossip.state.tensors.shard import PaddedTensors
+from ray_gossip.swarm.codec.layouts.tile_batches import Batch, Chunk, ChunkSide, TileBatches
 from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout, SentMessage
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, quantize, values_at_a_time
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, largest_magnitude, quantize
 from ray_gossip.swarm.codec.rank_rows import RankRows
 from ray_gossip.swarm.codec.reference import BasisSource, Reference
-from ray_gossip.swarm.codec.tiles import Tile, TileLayout
+from ray_gossip.swarm.codec.tiles import TileLayout
 from ray_gossip.swarm.protocol.round_plan import LOW_RANK, MessageFormat, RoundPlan
 
 _MAX_BUDGET = 1.25  # bits for each parameter. Above it, a fragment holds most of the model for less work
 # Noise gives a tile new directions where its answer has too few, and keeps the basis a smooth function of the answer.
 _NOISE = 0.03  # relative to a direction's length; rounding to four bits adds more
 _NOISE_SHIFTS = 2**16 + 1
-_JITTER = 1e-6  # on the diagonal of a Gram matrix, so that its factorization cannot fail
+_JITTER = 1e-6  # on the diagonal of a Gram matrix, relative to it, so that its factorization cannot fail
 _LEVELS = 2**11  # float16 and TF32 hold all integers up to this one
+_NORM = 1900.0  # of a direction before it is rounded to integers. With its noise, it stays below _LEVELS
+_INVERSE_NORM = 1e6  # the same for a row of the inverse factor, which has a high part of 11 bits and a low one of 9
+_DROPS_LOW_PART = 1.5 * 2**32  # a float32 of this size is a multiple of 2^9
 _EXPONENT_BITS = 0x7F800000  # of a float32
 _SMALLEST_UNIT = 2.0**-100  # so that no product is denormal
-
-
-class _Batch(NamedTuple):
-    """Tiles of one shape and orientation."""
-
-    tiles: Sequence[Tile]
-    first_rows: tuple[int, int]  # in the message of each side
-
-    def end_row(self, side: int) -> int:
-        return self.first_rows[side] + len(self.tiles) * self.tiles[0].num_blocks(side)
-
-
-class _Chunk(NamedTuple):
-    """Batches whose coefficients are processed together, as one array [rank, values]."""
-
-    batches: Sequence[_Batch]
-
-    def rows(self, side: int) -> slice:
-        return slice(self.batches[0].first_rows[side], self.batches[-1].end_row(side))
-
-    def num_values(self, side: int) -> int:
-        return BLOCK * (self.batches[-1].end_row(side) - self.batches[0].first_rows[side])
-
-    def split(self, joined: Tensor, side: int) -> Iterator[Tensor]:
-        """Yields a view [tiles, rank, length] for each batch."""
-        offset = joined.storage_offset()
-        for tiles, _ in self.batches:
-            padded_length = BLOCK * tiles[0].num_blocks(side)
-            shape = len(tiles), joined.shape[0], tiles[0].length(side)
-            yield joined.as_strided(shape, (padded_length, joined.stride(0), 1), offset)
-            offset += len(tiles) * padded_length
 
 
 class LowRankLayout(MessageLayout):
@@ -148,37 +119,46 @@ class LowRankCodec:
         self._layout = layout
         self._link = link
         self._device = link.device
-        self._batches = [*_group_into_batches(layout.tiles, max_size=values_at_a_time(link.device))]
-        self._vectors: JoinedVectors | None = None
-        self._sent_bases: list[tuple[_Chunk, Tensor]] = []  # of the round in flight
+        self._batches = TileBatches(layout, link.device)
+        self._sent_bases: list[tuple[Chunk, Tensor]] = []  # of the round in flight
+        self._turns = torch.arange(layout.num_vector_stripes, dtype=torch.int64, device=link.device).repeat(2)
+        self._norm = torch.full((), _NORM, dtype=torch.float64, device=link.device)
+        self._identity = torch.eye(layout.max_rank, dtype=torch.float64, device=link.device)
+        self._constants = weakref.WeakKeyDictionary[ChunkSide, tuple[Tensor, Tensor]]()
 
         # The raw bits of a generator are the same in all versions of numpy. Each row of noise is a window on them.
-        longest = max(max(tile.shape) for tile in layout.tiles)
+        longest = max(max(tile.shape) for tile in layout.tiles) + BLOCK
         random_bits = np.random.PCG64(0).random_raw(_NOISE_SHIFTS + longest + layout.max_rank)
-        self._noise = torch.from_numpy(math.sqrt(3) * ((random_bits >> 11) / 2.0**52 - 1)).to(link.device)
+        noise = torch.from_numpy(math.sqrt(3) * ((random_bits >> 11) / 2.0**52 - 1))
+        self._noise = noise.bfloat16().float().to(link.device)
 
     def encode(
         self, parameters: Sequence[Tensor], reference: Sequence[Tensor], source: BasisSource, *, out: Tensor
     ) -> list[Tensor]:
         """Writes the blocks of a message. Returns numbers that are finite only if all parameters are."""
-        side, rank, extremes = source.side, out.shape[1], list[Tensor]()
+        side, rank, batches = source.side, out.shape[1], self._batches
         with self._in_float32():
             self._sent_bases.clear()  # those of a round that has failed
             self._sent_bases += self._compute_bases(source, rank)
-            for chunk, basis in self._sent_bases:
-                coefficients = self._zeros(rank, chunk.num_values(side))
-                parts = chunk.split(basis.float(), 1 - side), chunk.split(coefficients, side)
-                for (tiles, _), directions, target in zip(chunk.batches, *parts, strict=True):
-                    differences = self._subtract(tiles, parameters, reference)
-                    target.copy_(torch.bmm(directions, differences.mT if tiles[0].is_transposed(side) else differences))
-                extremes += coefficients.aminmax()
-                self._write(coefficients.view(rank, -1, BLOCK).transpose(0, 1), out[chunk.rows(side)])
 
-        if self._layout.vector_indices:
-            differences = self._read_vectors(parameters).sub_(self._read_vectors(reference))
-            extremes += differences.aminmax()
-            in_turn = differences.roll(-source.num_directions, 1)
-            self._write(_resize_stripes(in_turn, rank), out[self._layout.num_tile_rows[side] :])
+            small = batches.read_small_tensors(parameters).sub_(batches.read_small_tensors(reference))
+            extremes, packed = [*small.aminmax()], batches.pack(small)
+            stripes = batches.view_vectors(small).index_select(1, self._find_turns(source, rank))
+            del small
+
+            for chunk, basis in self._sent_bases:
+                coefficients = packed.new_zeros(rank, *chunk.sides[side].shape)
+                parts = chunk.split(basis.float(), 1 - side), chunk.split(coefficients.transpose(0, 1), side)
+                for batch, directions, target in zip(chunk.batches, *parts, strict=True):
+                    differences = self._subtract(batch, parameters, reference, packed)
+                    torch.bmm(directions, differences.mT if side else differences, out=target)
+
+                values = chunk.sides[side].to_rows(coefficients)
+                values = torch.cat([values, _pad_stripes(stripes, rank)]) if chunk.is_last else values.contiguous()
+                extremes += values.aminmax() if chunk.batches[-1].packed_at is None else ()
+                encoded = values.new_empty((len(values), rank, block_bytes(LOW_RANK_BITS)), dtype=torch.uint8)
+                quantize(values, LOW_RANK_BITS, out=encoded)
+                self._link.to_host(encoded, [out[chunk.rows(side)]])
         return extremes
 
     def apply(
@@ -192,164 +172,173 @@ class LowRankCodec:
     ) -> BasisSource:
         """Moves a reference by the blocks of an answer, and a sender's parameters too. Returns the next source."""
         side, rank = source.side, answer.shape[1]
-        num_tile_rows = self._layout.num_tile_rows[side]
         answer = self._link.to_device([answer])
         sent_bases, self._sent_bases = self._sent_bases, []
-
-        def change_of(sent: SentMessage, mean: Tensor, rows: slice) -> Tensor:
-            change = mean - dequantize(self._link.to_device([sent.blocks[rows]])[:, :rank].contiguous(), LOW_RANK_BITS)
-            return change if sent.alpha == 1 else change.mul_(sent.alpha)
+        turns = self._find_turns(source, rank)
+        reference_move = _Move(self._batches, reference, turns, is_exact=True)
+        own_move = _Move(self._batches, sent.parameters if sent else (), turns, is_exact=False)
 
         with self._in_float32():
             for chunk, stored in sent_bases if sent and sent_bases else self._compute_bases(source, rank):
-                basis, mean = stored[:rank].float(), dequantize(answer[chunk.rows(side)], LOW_RANK_BITS)
+                rows, basis = chunk.rows(side), stored[:, :rank].float()
+                mean = dequantize(answer[rows], LOW_RANK_BITS)
+                reference_move.add_rows(chunk, side, basis, mean)
                 if sent is not None:
-                    change = _join_stripes(change_of(sent, mean, chunk.rows(side)))
-                    _add_products(sent.parameters, chunk, side, basis, change, is_exact=False)
-                _add_products(reference, chunk, side, basis, _round_columns(_join_stripes(mean)), is_exact=True)
-
-        if self._layout.vector_indices:
-            rows = slice(num_tile_rows, None)
-            mean = dequantize(answer[rows], LOW_RANK_BITS)
-            self._add_to_vectors(reference, mean, source)
-            if sent is not None:
-                self._add_to_vectors(sent.parameters, change_of(sent, mean, rows), source)
+                    own = self._link.to_device([sent.blocks[rows]])[:, :rank].contiguous()
+                    change = mean - dequantize(own, LOW_RANK_BITS)
+                    own_move.add_rows(chunk, side, basis, change if sent.alpha == 1 else change.mul_(sent.alpha))
 
         if is_probe:  # its one direction would replace all others
             return source
-        return BasisSource(1 - side, source.num_directions + rank, answer[:num_tile_rows].clone())
+        blocks = answer[: self._layout.num_tile_rows[side]]
+        return BasisSource(1 - side, source.num_directions + rank, blocks.clone() if blocks.is_cpu else blocks)
 
-    # ---- bases ----------------------------------------------------------------------------------------------------
+    def _find_turns(self, source: BasisSource, rank: int) -> Tensor:
+        """Returns the stripes of the vectors that a round sends."""
+        num_stripes = self._layout.num_vector_stripes
+        return self._turns[source.num_directions % max(1, num_stripes) :][: min(rank, num_stripes)]
 
-    def _compute_bases(self, source: BasisSource, rank: int) -> Iterator[tuple[_Chunk, Tensor]]:
-        """Yields the basis of each chunk, float16 [rank, values of the other side].
-
-        Its first rows do not depend on the rank.
-        """
-        other_side = 1 - source.side
-        for chunk in self._cut_into_chunks(rank):
-            joined = self._zeros(rank, chunk.num_values(other_side), dtype=torch.float64)
-            if source.blocks is not None:
-                earlier = dequantize(source.blocks[chunk.rows(other_side), :rank].contiguous(), LOW_RANK_BITS)
-                joined.view(rank, -1, BLOCK)[: earlier.shape[1]].copy_(earlier.transpose(0, 1))
-                joined.nan_to_num_(posinf=0.0, neginf=0.0)  # a finite scale times its level can overflow
-
-            parts = [*chunk.split(joined, other_side)]
-            for directions in parts:
-                self._normalize_with_noise(directions, source)
-            _orthonormalize(parts)
-            yield chunk, joined.mul_(_LEVELS).round_().float().div_(_LEVELS).half()
-
-    def _normalize_with_noise(self, directions: Tensor, source: BasisSource) -> None:
-        _, rank, length = directions.shape
-        norms = torch.linalg.vector_norm(directions, dim=2, keepdim=True).clamp_(min=_SMALLEST_UNIT)
-        noise = self._noise.as_strided((rank, length), (1, 1), source.num_directions % _NOISE_SHIFTS)
-        directions.div_(norms).add_(noise, alpha=_NOISE / math.sqrt(length))
-        if rank > length:  # the tile has no further directions
-            directions[:, length:].zero_()
-
-    def _cut_into_chunks(self, rank: int) -> Iterator[_Chunk]:
-        max_values, batches = values_at_a_time(self._device) // 2 // rank, list[_Batch]()
-        for batch in self._batches:
-            if batches and max(map(_Chunk([batches[0], batch]).num_values, (0, 1))) > max_values:
-                yield _Chunk(batches)
-                batches = []
-            batches.append(batch)
-        yield _Chunk(batches)
-
-    # ---- tiles and vectors ----------------------------------------------------------------------------------------
-
-    def _subtract(self, tiles: Sequence[Tile], parameters: Sequence[Tensor], reference: Sequence[Tensor]) -> Tensor:
-        """Returns the differences from the reference, [tiles, height, width]."""
-        own = [tile.view(parameters).to(self._device) for tile in tiles]
-        origins = [tile.view(reference) for tile in tiles]
-        if len(tiles) == 1:  # saves a pass over the memory
-            return (own[0] - origins[0])[None]
-        return torch.stack(own).sub_(torch.stack(origins))
-
-    def _select_vectors(self, tensors: Sequence[Tensor]) -> tuple[JoinedVectors, list[Tensor]]:
-        layout = self._layout
-        selected = [tensors[index] for index in layout.vector_indices]
-        if self._vectors is None:
-            begins = PaddedTensors(map(len, selected), BLOCK).padded.begins[:-1]
-            self._vectors = JoinedVectors(selected, begins, self._device, max_padding=BLOCK * layout.num_vector_rows)
-        return self._vectors, selected
-
-    def _read_vectors(self, tensors: Sequence[Tensor]) -> Tensor:
-        joined, selected = self._select_vectors(tensors)
-        shape = self._layout.num_vector_rows, self._layout.num_vector_stripes, BLOCK
-        return joined.read(selected, range(math.prod(shape))).view(shape)
-
-    def _add_to_vectors(self, tensors: Sequence[Tensor], stripes: Tensor, source: BasisSource) -> None:
-        joined, selected = self._select_vectors(tensors)
-        change = _resize_stripes(stripes, self._layout.num_vector_stripes).roll(source.num_directions, 1).contiguous()
-        joined.add(selected, range(change.numel()), change)
-
-    def _write(self, values: Tensor, out: Tensor) -> None:
-        encoded = values.new_empty((*values.shape[:2], block_bytes(LOW_RANK_BITS)), dtype=torch.uint8)
-        quantize(values.contiguous(), LOW_RANK_BITS, out=encoded)
-        self._link.to_host(encoded, [out])
-
-    def _zeros(self, *shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
-        return torch.zeros(shape, dtype=dtype, device=self._device)
+    def _subtract(
+        self, batch: Batch, parameters: Sequence[Tensor], reference: Sequence[Tensor], packed: Tensor
+    ) -> Tensor:
+        """Returns the differences from the reference, in the shape of the batch."""
+        if batch.packed_at is not None:
+            return batch.view(packed)
+        own = [tile.view(parameters).to(self._device) for tile in batch.tiles]
+        origins = [tile.view(reference) for tile in batch.tiles]
+        if batch.has_large_tiles:
+            differences = packed.new_empty(len(own), *own[0].shape)
+            for values, origin, out in zip(own, origins, differences, strict=True):
+                torch.sub(values, origin, out=out)
+        else:
+            differences = torch.stack(own).sub_(torch.stack(origins))
+        return differences.mT if batch.tiles[0].is_flipped else differences
 
     def _in_float32(self) -> contextlib.AbstractContextManager[object]:
         """A loop may take its optimizer's step under autocast."""
         kind = self._device.type
         return torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else contextlib.nullcontext()
 
+    # ---- bases ----------------------------------------------------------------------------------------------------
 
-def _group_into_batches(tiles: Sequence[Tile], *, max_size: int) -> Iterator[_Batch]:
-    first_rows = 0, 0
-    for (shape, _), group in itertools.groupby(tiles, key=lambda tile: (tile.shape, tile.is_flipped)):
-        alike, count = [*group], max(1, max_size // math.prod(shape))
-        for begin in range(0, len(alike), count):
-            yield (batch := _Batch(alike[begin : begin + count], first_rows))
-            first_rows = batch.end_row(0), batch.end_row(1)
+    def _compute_bases(self, source: BasisSource, rank: int) -> Iterator[tuple[Chunk, Tensor]]:
+        """Yields the basis of each chunk, [tiles, rank, length of the other side], with zeros as padding.
+
+        Its first rows do not depend on the rank. float16 holds it too, and saves memory in a large model.
+        """
+        chunks = self._batches.cut_into_chunks(rank)
+        for chunk in chunks:
+            amplitudes, row_levels = self._find_constants(side := chunk.sides[1 - source.side])
+            noise = self._noise.as_strided((rank, 1, side.shape[1]), (1, 0, 1), source.num_directions % _NOISE_SHIFTS)
+            directions = self._read_directions(source, side, rank).addcmul_(noise, amplitudes).round_()
+
+            levels = self._orthonormalize(directions.transpose(0, 1), row_levels[:, :rank])
+            del directions
+            out = torch.empty_like(levels, dtype=torch.float16) if len(chunks) > 1 else levels
+            yield chunk, torch.mul(levels, 1 / _LEVELS, out=out)
+
+    def _find_constants(self, side: ChunkSide) -> tuple[Tensor, Tensor]:
+        """Returns the amplitude of each value's noise, and _LEVELS for each direction that a tile has."""
+        if side not in self._constants:
+            amplitudes = (_NOISE * _NORM / side.lengths.double().sqrt_()).clamp_(min=1).bfloat16().float()
+            has_direction = torch.arange(self._layout.max_rank, device=self._device) < side.lengths
+            self._constants[side] = amplitudes * side.is_valid, has_direction.float().mul_(_LEVELS)[..., None]
+        return self._constants[side]
+
+    def _read_directions(self, source: BasisSource, side: ChunkSide, rank: int) -> Tensor:
+        """Returns those of the latest answer, [rank, tiles, length], each with a norm of about _NORM, or of 0."""
+        if source.blocks is None:
+            return torch.zeros(rank, *side.shape, dtype=torch.float32, device=self._device)
+        earlier = dequantize(source.blocks[side.rows, :rank].contiguous(), LOW_RANK_BITS)
+        earlier.nan_to_num_(posinf=0.0, neginf=0.0)  # a finite scale times its level can overflow
+        directions = side.to_array(_pad_stripes(earlier, rank)).mul_(side.is_valid)
+
+        norms = torch.linalg.vector_norm(directions, dim=2, keepdim=True, dtype=torch.float64)
+        return directions.mul_(_divide_coarsely(self._norm, norms.clamp_(min=_SMALLEST_UNIT)))
+
+    def _orthonormalize(self, directions: Tensor, row_levels: Tensor) -> Tensor:
+        """Does what Gram-Schmidt would do to the rows of integers [tiles, rank, length], with one factorization.
+
+        Returns:
+            Integers. The norm of each row is its entry of `row_levels`.
+        """
+        identity = self._identity[: directions.shape[1], : directions.shape[1]]
+        grams = torch.add(torch.bmm(directions, directions.mT), identity, alpha=_JITTER * _NORM**2)
+        factors, _ = torch.linalg.cholesky_ex(grams)  # `cholesky` would wait for the device
+        inverses = torch.linalg.solve_triangular(factors, identity, upper=False)
+
+        units = _divide_coarsely(torch.linalg.vector_norm(inverses, dim=2, keepdim=True), _INVERSE_NORM)
+        whole = torch.div(inverses, units, out=directions.new_empty(inverses.shape)).round_()
+        high = whole.add(_DROPS_LOW_PART).sub_(_DROPS_LOW_PART)
+        total = torch.bmm(high, directions).add_(torch.bmm(whole.sub_(high), directions))
+        return total.mul_(units * row_levels).round_()
 
 
-def _orthonormalize(parts: Sequence[Tensor]) -> None:
-    """Does in place what Gram-Schmidt would do to the rows of each [tiles, rank, length], with one factorization."""
-    grams = torch.cat([torch.bmm(each, each.mT) for each in parts])
-    identity = torch.eye(grams.shape[1], dtype=grams.dtype, device=grams.device)
-    factors, _ = torch.linalg.cholesky_ex(grams.add_(identity, alpha=_JITTER))  # `cholesky` would wait for the device
-    inverses = torch.linalg.solve_triangular(factors, identity, upper=False)
-    for directions, inverse in zip(parts, inverses.split_with_sizes([*map(len, parts)]), strict=True):
-        directions.copy_(torch.bmm(inverse, directions))
-
-
-def _add_products(
-    tensors: Sequence[Tensor], chunk: _Chunk, side: int, basis: Tensor, coefficients: Tensor, *, is_exact: bool
-) -> None:
-    """Adds `B^T c` to each tile.
+class _Move:
+    """Adds `B^T c` to each tile of some tensors, and the rest of a message's rows to the vectors.
 
     Args:
-        is_exact: the product must be complete before it is added, which `addmm` does not promise.
+        turns: the stripes of the vectors that the message holds.
+        is_exact: all devices must get the same bits.
     """
-    parts = chunk.split(basis, 1 - side), chunk.split(coefficients, side)
-    for (tiles, _), directions, values in zip(chunk.batches, *parts, strict=True):
-        left, right = (values.mT, directions) if tiles[0].is_transposed(side) else (directions.mT, values)
-        targets = [tile.view(tensors) for tile in tiles]
-        if len(tiles) == 1 and not is_exact and targets[0].device == basis.device:  # saves a pass over the memory
-            targets[0].addmm_(left[0], right[0])
+
+    def __init__(self, batches: TileBatches, tensors: Sequence[Tensor], turns: Tensor, *, is_exact: bool) -> None:
+        self._turns = turns
+        self._batches = batches
+        self._tensors = tensors
+        self._is_exact = is_exact
+        self._packed: Tensor | None = None
+
+    def add_rows(self, chunk: Chunk, side: int, basis: Tensor, rows: Tensor) -> None:
+        """Takes the chunks in their order."""
+        if self._packed is None:
+            self._packed = rows.new_empty(self._batches.packed_size)
+        own = chunk.sides[side]
+        num_tile_rows = own.rows.stop - own.rows.start
+        tile_rows = rows[:num_tile_rows]
+        coefficients = own.to_array(_round_columns(tile_rows) if self._is_exact else tile_rows).transpose(0, 1)
+
+        parts = chunk.split(basis, 1 - side), chunk.split(coefficients, side)
+        for batch, directions, values in zip(chunk.batches, *parts, strict=True):
+            left, right = (values, directions) if side else (directions, values)
+            if batch.packed_at is not None:
+                torch.bmm(left.mT, right, out=batch.view(self._packed))
+            else:
+                self._add_products(batch, *((right.mT, left) if batch.tiles[0].is_flipped else (left.mT, right)))
+
+        if chunk.is_last:
+            self._batches.add_to_small_tensors(self._tensors, rows[num_tile_rows:], self._turns, self._packed)
+            self._packed = None
+
+    def _add_products(self, batch: Batch, left: Tensor, right: Tensor) -> None:
+        targets = [tile.view(self._tensors) for tile in batch.tiles]
+        # `addmm` saves a pass over the memory, but does not promise that the product is complete before it is added.
+        if batch.has_large_tiles and not self._is_exact and all(each.device == left.device for each in targets):
+            for target, *factors in zip(targets, left, right, strict=True):
+                target.addmm_(*factors)
         else:
             pairs = zip(torch.bmm(left, right).unbind(), targets, strict=True)
             torch._foreach_add_(targets, [product.to(target.device) for product, target in pairs])
 
 
-def _round_columns(coefficients: Tensor) -> Tensor:
-    """Rounds each column to small multiples of one power of two."""
-    largest = coefficients.abs().amax(dim=0)
+def _divide_coarsely(dividend: Tensor, divisor: Tensor | float) -> Tensor:
+    """Rounds a quotient of float64 to bfloat16, in which all devices agree."""
+    like = divisor if isinstance(divisor, Tensor) else dividend
+    return torch.div(dividend, divisor, out=torch.empty_like(like, dtype=torch.bfloat16))
+
+
+def _round_columns(rows: Tensor) -> Tensor:
+    """Rounds [rows, rank, BLOCK] to small multiples of one power of two along the rank."""
+    largest = largest_magnitude(rows, dim=1)[:, None]
     powers_of_two = largest.view(torch.int32).bitwise_and_(_EXPONENT_BITS).view(torch.float32)
-    units = powers_of_two.mul_(4 / _LEVELS).clamp_(min=_SMALLEST_UNIT)
-    return coefficients.div(units).round_().mul_(units)
+    powers_of_two.clamp_(_SMALLEST_UNIT * _LEVELS / 4, 1 / _SMALLEST_UNIT)
+
+    # A sum of this size has no bits for less than the unit.
+    offset = 1.5 * 2**23 * 4 / _LEVELS
+    return rows.add(powers_of_two, alpha=offset).sub_(powers_of_two, alpha=offset)
 
 
-def _join_stripes(blocks: Tensor) -> Tensor:
-    """Turns [rows, rank, BLOCK] into [rank, values]."""
-    return blocks.transpose(0, 1).contiguous().flatten(1)
-
-
-def _resize_stripes(blocks: Tensor, num_stripes: int) -> Tensor:
-    """Drops the last stripes of [rows, stripes, BLOCK], or appends zeros."""
-    return torch.constant_pad_nd(blocks, (0, 0, 0, num_stripes - blocks.shape[1]))
+def _pad_stripes(blocks: Tensor, num_stripes: int) -> Tensor:
+    """Appends zeros to [rows, stripes, BLOCK]."""
+    num_missing = num_stripes - blocks.shape[1]
+    return torch.constant_pad_nd(blocks, (0, 0, 0, num_missing)) if num_missing else blocks

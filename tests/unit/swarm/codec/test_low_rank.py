@@ -10,7 +10,7 @@ from ray_gossip import config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.state.tensors.host_link import HostLink
-from ray_gossip.swarm.codec.layouts import add_answer, low_rank
+from ray_gossip.swarm.codec.layouts import add_answer, low_rank, tile_batches
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.tiles import TileLayout
@@ -84,7 +84,9 @@ def test_rounds_keep_the_mean(settings):
 @pytest.mark.parametrize("seed", range(6))
 def test_tensors_of_any_shape_converge(seed, monkeypatch):
     if seed % 2:
-        monkeypatch.setattr(low_rank, "values_at_a_time", lambda device: 3000)
+        monkeypatch.setattr(tile_batches, "values_at_a_time", lambda device: 3000)
+    if seed >= 2:
+        monkeypatch.setattr(tile_batches, "max_padding", lambda device: 5000)
     swarm = make_swarm(2, draw_shapes(seed), low_rank=[6, 1000, 17][seed % 3])
     step(swarm)
     before = spread(swarm)
@@ -160,7 +162,7 @@ def test_any_bytes_give_an_orthonormal_basis():
     blocks[0, :3, -2:] = torch.tensor([[math.nan], [math.inf], [3e38]], dtype=torch.bfloat16).view(torch.uint8)
     blocks[:, 5] = blocks[:, 4]
     ((_, basis),) = low_rank.LowRankCodec(layout, HostLink())._compute_bases(BasisSource(0, 8, blocks), 12)
-    torch.testing.assert_close(basis.float() @ basis.float().T, torch.eye(12), atol=3e-3, rtol=0)
+    torch.testing.assert_close(basis[0] @ basis[0].T, torch.eye(12), atol=3e-3, rtol=0)
 
 
 def train(swarm, num_rounds):
@@ -189,28 +191,29 @@ def test_senders_of_any_rank_and_listeners_and_the_host_get_one_reference():
     assert all(torch.equal(reference_of(peer), on_host) for peer in swarm.peers)
 
 
-def test_reference_depends_neither_on_the_order_of_sums_nor_on_tf32(monkeypatch):
-    def multiply_otherwise(left, right):
-        if left.dtype == torch.float32:
-            left, right = ((each.view(torch.int32) & -(2**13)).view(torch.float32) for each in (left, right))
-        return (left[..., None] * right[:, None]).flip(2).sum(2)
+@pytest.mark.parametrize(("rank", "max_padding"), [(12, 0), (12, 5000), (40, 10**6)])
+def test_reference_depends_neither_on_batches_nor_on_the_order_of_sums_nor_on_tf32(rank, max_padding, monkeypatch):
+    def multiply_otherwise(left, right, out=None):
+        left, right = ((each.view(torch.int32) & -(2**13)).view(torch.float32) for each in (left, right))
+        return torch.sum((left[..., None] * right[:, None]).flip(2), 2, out=out)
 
-    swarm = make_swarm(low_rank=12)
+    swarm = make_swarm(low_rank=rank)
     first = swarm.peers[0]
     on_host, basis = reference_of(first), BasisSource()
     for _ in range(10):
         (result,) = train(swarm, 1)
         with monkeypatch.context() as patch:
             patch.setattr(torch, "bmm", multiply_otherwise)
+            patch.setattr(tile_batches, "max_padding", lambda device: max_padding)
             basis = add_answer(first.layout, on_host, basis, result.plan.format, first.answer)
     assert torch.equal(reference_of(first), on_host)
 
 
 @pytest.mark.parametrize("num_rounds", [300, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_members_whose_products_differ_stay_together(num_rounds, monkeypatch):
-    def multiply_badly(left, right):
+    def multiply_badly(left, right, out=None):
         product = left @ right
-        return product * (1 + 1e-3 * torch.randn_like(product))
+        return torch.mul(product, 1 + 1e-3 * torch.randn_like(product), out=out)
 
     swarm = make_swarm(2, [(64, 64)] * 2, low_rank=8)
     train(swarm, 100)
