@@ -2,6 +2,7 @@
 
     mixed pair  a peer on the GPU and one on the CPU: the error of their mean, whether their references have the same
                 bits, the GPU's time to quantize and to apply a round, and the memory that this takes
+    late join   a peer on the GPU joins two on the CPU that send low rank: where it replays their means, and its result
     vs. DDP     a short training with AdamW and an all-reduced loss: by DDP on the CPU, by DDP, by gossip, with averaged
                 gradients, with peers of two ranks, and with an overflow of float16. Each uses NCCL if there is a GPU
                 for each of its ranks, which takes up to four. Otherwise its ranks share the GPUs, and use gloo
@@ -34,18 +35,21 @@ import tempfile
 import time
 import traceback
 import warnings
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from support.generated_images import SCALE, generate
 from support.peers import ReusablePeer, averaged_share, call_all, start_peers
-from support.real_peers import GossipPeer, start_swarm
+from support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from support.report import conclude, make_parser, print_table
 from support.training import build_model
 
+import ray_gossip
 from ray_gossip import data
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.cli.plan.costs import measure_costs
@@ -56,6 +60,7 @@ from ray_gossip.state.tensors.device import CPU, collective_backend, describe_de
 from ray_gossip.state.tensors.host_link import DeviceLink
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
+from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.gradient_codec import GradientCodec
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
@@ -66,6 +71,8 @@ MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
 MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
 MAX_ERROR = 0.01  # of the mean, relative to its norm
 RANK, MAX_LOW_RANK_ERROR = 40, 0.25  # its means are rounded at random, which leaves about 0.15
+JOIN_WIDTH, JOIN_MBIT_PER_S, JOIN_STEP_S = 1024, 20, 0.1  # a download then takes several rounds
+MAX_JOIN_ERROR = 0.1  # of the mean weight, which falls by a few percent in the steps that peers are apart
 TRAINING_STEPS = 100
 # From DDP on the CPU, relative to its loss. The overflow has the default pace, whose means may be late.
 MAX_LOSS_GAP = {"DDP": 0.01, "gradients": 0.01, "gossip": 0.05, "pairs": 0.05, "overflow": 0.25}
@@ -319,6 +326,68 @@ def mixed_pair(size: Size, device: torch.device, failures: list[str]) -> dict[st
     return found
 
 
+class JoiningPeer:
+    """A loop whose weights move in one direction, so that low rank can send all of its training."""
+
+    def __init__(self, device_name: str) -> None:
+        torch.set_num_threads(1)
+        self.model = torch.nn.Linear(JOIN_WIDTH, JOIN_WIDTH, bias=False, device=device_name)
+        self.model.weight.grad = torch.ones_like(self.model.weight)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.01)
+
+    def join(self, addresses: list[str]) -> list[str]:
+        config = {"gossip": {"low_rank": RANK, "steps": 1}, "emulate": {"mbit_per_s": JOIN_MBIT_PER_S}}
+        with mock.patch.object(Codec, "apply_missed_round", autospec=True, side_effect=self._replay):
+            self.replayed_on = Counter[str]()
+            self.peer = ray_gossip.join(self.model, initial_peers=addresses, config=config)
+        return [*self.peer.multiaddrs]
+
+    def _replay(self, codec: Codec, *arguments: Any, replay: Any = Codec.apply_missed_round) -> None:
+        self.replayed_on[codec.rows.link.device.type] += 1
+        replay(codec, *arguments)
+
+    def train(self, group_size: int, num_rounds: int) -> None:
+        """Ends after so many rounds with a group of this size."""
+        while num_rounds > 0:
+            time.sleep(JOIN_STEP_S)
+            self.optimizer.step()
+            reports = self.peer.step()
+            num_rounds -= sum(each.outcome == "averaged" and len(each.group) == group_size for each in reports)
+
+    def leave(self) -> dict[str, Any]:
+        own_mean = float(self.model.weight.detach().mean())
+        return {"mean": own_mean, "outcome": self.peer.leave(), "replayed_on": self.replayed_on}
+
+
+def late_join(device: torch.device, failures: list[str]) -> dict[str, Any]:
+    with RemotePeerGroup([RemotePeer(JoiningPeer, str(each)) for each in (CPU, CPU, device)]) as peers:
+        first, second, joiner = peers
+        for each in peers:
+            each.receive(START_S)
+        addresses = first.call(JoiningPeer.join, [])
+        first.send(JoiningPeer.train, 3, SETTLING_ROUNDS)
+        second.call(JoiningPeer.join, addresses)
+        second.call(JoiningPeer.train, 2, SETTLING_ROUNDS)
+        second.send(JoiningPeer.train, 3, SETTLING_ROUNDS)
+
+        began_at = time.monotonic()
+        joiner.call(JoiningPeer.join, addresses)
+        seconds = time.monotonic() - began_at
+        joiner.send(JoiningPeer.train, 3, SETTLING_ROUNDS)
+        for each in peers:
+            each.receive()
+        of_founder, _, own = peers.call_all(JoiningPeer.leave)
+
+    error = abs(own["mean"] / of_founder["mean"] - 1)
+    if own["replayed_on"].keys() != {device.type} or own["outcome"] != "averaged" or not error < MAX_JOIN_ERROR:
+        failures.append(f"a joining peer has ended with {own}, and a founder with {of_founder}")
+    found = {"seconds": seconds, "replayed": own["replayed_on"][device.type], "error": error}
+    print_table(
+        f"a peer on {device} joins two on the CPU", ["s to join", "means replayed", "error"], [[*found.values()]]
+    )
+    return found
+
+
 def gradient_rounds(size: Size, device: torch.device, failures: list[str]) -> dict[str, float]:
     """Times the arithmetic of a round in eight bits, with its copies. The peer's own message stands for the mean."""
     states = [
@@ -514,7 +583,7 @@ def costs_for_plan() -> dict[str, float]:
     }
     print_table(
         "ns for each round, for each parameter at four bits, and for each byte",
-        ["round", "scan", "quantize and apply", "direction", "mean", "AES and TCP", "chunk"],
+        ["round", "low rank", "scan", "quantize and apply", "direction", "mean", "AES and TCP", "chunk"],
         [[1e9 * each for each in costs.values()]],
     )
     return costs
@@ -535,6 +604,7 @@ def main() -> int:
     failures: list[str] = []
     parts: dict[str, Callable[[], object]] = {
         "mixed_pair": lambda: mixed_pair(size, device, failures),
+        "late_join": lambda: late_join(device, failures),
         "beside_ddp": lambda: beside_ddp(device, failures),
         "on_ray": lambda: on_ray(size, device, failures),
         "peers": lambda: sharing(size, device, failures),  # before this process takes memory on the GPU

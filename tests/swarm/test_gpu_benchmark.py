@@ -25,6 +25,7 @@ def test_tiny_benchmark_passes_its_checks_on_simulated_device(tmp_path: Path) ->
     found = json.loads((tmp_path / "report.json").read_text())
     assert found["device"] == "sim (Simulated)"
     assert found["mixed_pair"]["2bit"]["extra_mb"] > 0
+    assert found["late_join"]["replayed"] > 0
     assert found["peers"]["2bit"]["averaged"] > 0
     assert found["images_per_s"]["eager"].keys() == {"plain loop", "trainer", "trainer, augmented"}
     assert found["beside_ddp"]["DDP"]["backend"] == "simccl"

@@ -1,9 +1,13 @@
 """What groups send on links of different rates, and how they keep their references."""
 
+import time
+from unittest import mock
+
 import pytest
 
 from benchmarks.support.simulation.network import Link
 from benchmarks.support.simulation.runner import simulated
+from ray_gossip.swarm.codec.codec import Codec
 from tests.unit.simulation.loops import Training, share_averaged
 
 pytestmark = pytest.mark.thorough
@@ -105,3 +109,20 @@ def test_only_groups_without_a_member_of_a_slow_group_wait():
     reports = [each for trainer in training.trainers for each in averaged_since(trainer, 0)]
     assert {each.group for each in reports if each.staleness_steps == 0} == {(0, 1, 2), (2, 3)}
     assert len(training.trainers[4].steps) > 0.8 * 200
+
+
+@pytest.mark.slow
+@simulated
+def test_joiner_whose_host_replays_more_slowly_than_gpus_train_still_averages_soon():
+    replay = Codec.apply_missed_round
+
+    def replay_in_four_steps(*arguments):
+        time.sleep(0.04)
+        replay(*arguments)
+
+    with mock.patch.object(Codec, "apply_missed_round", replay_in_four_steps):
+        training = Training([0.01] * 2, size=2**14, compression="4bit", steps=1)
+        training.run(1)
+        joiner = training.add(0.01, Link(50, 0.001))
+        assert training.wait_until(lambda: averaged_since(joiner, 0), within_s=6)
+    assert training.trainers[0].longest_gap_s < 0.1
