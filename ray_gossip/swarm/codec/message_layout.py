@@ -6,8 +6,9 @@ averages. If the members send different numbers of stripes, it takes the first o
 Stripes of the parameters are the layout that always works. To add another, subclass `MessageLayout` and list it in
 `layouts/__init__.py`. Rounds treat all others alike:
 
-- They need a lasting group with a complete reference, no outer momentum, and no sharded member.
-- They have four bits for each value. Their mean is rounded at random, and leaves no residual.
+- They need a lasting group with a complete reference, no outer momentum, no masks, and no sharded member. A group
+  leaves them for a while if their arithmetic takes too much of a step.
+- They have four bits for each value (`LOW_RANK_BITS`). Their mean is rounded at random, and leaves no residual.
 - They count as a whole round for the gain, and an outdated model takes the reference instead of waiting for them.
 """
 
@@ -62,7 +63,7 @@ class MessageLayout(ABC):
     @staticmethod
     @abstractmethod
     def is_allowed(gossip: GossipConfig, model: BlockLayout) -> bool:
-        """Returns whether the config and the model allow this layout."""
+        """Returns whether the config and the model allow this layout. Four bits need `gossip.is_quantized`."""
 
     @staticmethod
     @abstractmethod
@@ -72,7 +73,10 @@ class MessageLayout(ABC):
     @staticmethod
     @abstractmethod
     def choose_format(gossip: GossipConfig, model: BlockLayout, request: FormatRequest) -> MessageFormat:
-        """Returns the size of a message. The planner fills in `layout` and the fields after `side`."""
+        """Returns the kind, the bits, the size, the share and the `side` of a message. The planner fills in the rest.
+
+        Members must choose the same rows and `side`, but may choose different numbers of stripes.
+        """
 
     @staticmethod
     @abstractmethod
@@ -97,7 +101,7 @@ class MessageLayout(ABC):
 
         Args:
             reference: None if the round does not move it.
-            sent: None if the trainer has missed the round.
+            sent: None if the trainer has missed the round. Its blocks may have more stripes than the answer.
         """
 
     @staticmethod
