@@ -35,7 +35,7 @@ import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from support import cuda_runtime
 from support.machines import run_machines
-from support.processes import cpu_seconds, network_processes
+from support.processes import cpu_seconds, held_bytes, network_processes
 from support.report import conclude, make_parser, print_table
 from torch import distributed, nn
 
@@ -120,12 +120,6 @@ def measure_cpu(millions: float, compression: str) -> dict[str, float]:
         rounds.append(costs | {"aes_and_tcp_s": measure_aes_and_tcp(report.bytes_sent), "mb": report.bytes_sent / 1e6})
     peer.leave(agree=False)
     return {name: statistics.median(each[name] for each in rounds[WARM_UP_ROUNDS:]) for name in rounds[0]}
-
-
-def held_bytes(processes: list[psutil.Process]) -> int:
-    """Returns the memory that is not backed by files. Shared pages count once."""
-    lines = [line for each in processes for line in Path(f"/proc/{each.pid}/smaps_rollup").read_text().splitlines()]
-    return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith(("Pss_Anon", "Pss_Shmem")))
 
 
 def count_gloo_bytes() -> list[int]:

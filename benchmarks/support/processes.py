@@ -45,6 +45,15 @@ class ProcessTag:
         return [f"{process.pid} {process.name()}" for process in found if process.is_running()]
 
 
+def held_bytes(processes: list[psutil.Process]) -> int:
+    """Returns the memory that is not backed by files. Shared pages count once."""
+    lines = []
+    for process in processes:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            lines += Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()
+    return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith(("Pss_Anon", "Pss_Shmem")))
+
+
 def network_processes() -> list[psutil.Process]:
     """Returns the network process of the peer that has joined in this process, then its DHT process and daemon."""
     package = Path(ray_gossip.__file__).parent

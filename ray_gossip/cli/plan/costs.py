@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from ray_gossip.cli.plan.prediction import Conditions, Costs
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError
-from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES
+from ray_gossip.mixing.bit_budget import ENOUGH_BITS, LOW_RANK_BITS, MAX_STRIPES
 from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.device import CPU, describe_device, standalone_device
@@ -46,7 +46,8 @@ _GPU_BYTES_PER_S, _PCIE_BYTES_PER_S = 1.5e12, 25e9
 _GPU_FLOPS = 10e12  # half of its peak in float32
 _SCAN_BYTES = 36
 _SEND_BYTES, _FLOAT_SEND_BYTES = 96, 24
-_LAUNCHES_S = 50 * 12e-6  # what the launches of a round add to the same calls on the CPU: `benchmarks/large_models.py`
+_LAUNCH_S = 12e-6  # what a launch adds to the same call on the CPU
+_LAUNCHES, _LOW_RANK_LAUNCHES = 50, 65  # of a round, and further with low rank: `benchmarks/large_models.py launches`
 
 
 def describe_peer(
@@ -109,8 +110,10 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
     remark = "" if CACHE.wait() else f", without the fused kernels ({CACHE.failure or 'they are still compiling'})"
     miniature = _build_vector(1, device) if averaged is None else _shrink(averaged, device)
     fixed_s = _time_shortest(_prepare_round(miniature, bits, is_fused=not has_gpu), _NUM_SHORT_TRIES)
+    low_rank_s = _measure_low_rank_s(device)
     if has_gpu and device == CPU:
-        fixed_s += _LAUNCHES_S
+        fixed_s += _LAUNCHES * _LAUNCH_S
+        low_rank_s += _LOW_RANK_LAUNCHES * _LAUNCH_S
         scan_s = _SCAN_BYTES / _GPU_BYTES_PER_S
         send_s = (_FLOAT_SEND_BYTES if bits == 32 else _SEND_BYTES) / _GPU_BYTES_PER_S
         send_s += 3 * bits / 8 / _PCIE_BYTES_PER_S  # the message goes to the host, and returns with the mean
@@ -129,6 +132,7 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
     mean_s, byte_s = _measure_mean_s(bits), _measure_byte_s()
     return Costs(
         fixed_s=fixed_s,
+        low_rank_s=low_rank_s,
         scan_s=scan_s,
         send_s=send_s,
         direction_s=direction_s,
@@ -153,11 +157,12 @@ def _shrink(averaged: ModelState, device: torch.device) -> torch.nn.Module:
 
 
 def _prepare_round(
-    model: torch.nn.Module, bits: int, *, num_fragments: int = 1, is_fused: bool = True
+    model: torch.nn.Module, bits: int, *, num_fragments: int = 1, rank: int = 0, is_fused: bool = True
 ) -> Callable[[], None]:
     """Returns a function that encodes and applies a round, and waits for the device."""
     compression = {32: "none", 16: "fp16"}.get(bits, f"{bits}bit")
-    gossip = GossipConfig.model_validate({"compression": compression, "fragments": num_fragments})
+    options = {"compression": compression, "fragments": num_fragments, "low_rank": rank or False}
+    gossip = GossipConfig.model_validate(options)
     state = LoopState(model, averaged := ModelState(model))
     memory, device = SharedBuffers(averaged.size, len(averaged.checked_parameters)), state.parameters[0].device
     link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial)
@@ -174,6 +179,16 @@ def _prepare_round(
         link.mark_queued_work()()
 
     return run_round
+
+
+def _measure_low_rank_s(device: torch.device) -> float:
+    """Returns what low rank adds to a round of a model so small that only the calls count."""
+    model = torch.nn.ParameterList(torch.rand(BLOCK, size * BLOCK, device=device) for size in (2, 3, 4)).float()
+    whole_s, low_rank_s = (
+        _time_shortest(_prepare_round(model, LOW_RANK_BITS, rank=rank, is_fused=False), _NUM_SHORT_TRIES)
+        for rank in (0, 1)
+    )
+    return max(0.0, low_rank_s - whole_s)
 
 
 def _measure_direction_s(device: torch.device) -> float:

@@ -21,7 +21,12 @@ from ray_gossip.mixing.pace import (
     ddp_speedup,
     does_low_rank_pay,
 )
-from ray_gossip.swarm.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
+from ray_gossip.swarm.codec.round_memory import (
+    count_references,
+    device_memory_bytes,
+    download_memory_bytes,
+    host_memory_bytes,
+)
 
 if TYPE_CHECKING:
     from ray_gossip.state.tensors.model_state import ModelState
@@ -71,6 +76,7 @@ class Costs:
     """Seconds of one core, or of one GPU."""
 
     fixed_s: float = 0.0  # of the training thread in each round: it grows with the tensors, but not with their size
+    low_rank_s: float = 0.0  # further, for the calls of a low-rank round
     scan_s: float = 0.0  # to read and to change a parameter, whether the round sends it or not
     send_s: float = 0.0  # further, to quantize one and to apply its mean
     direction_s: float = 0.0  # further, for the three products of one direction in a low-rank round
@@ -162,7 +168,8 @@ def _work_s(share: float, conditions: Conditions, *, rank: int = 0) -> float:
     """Returns a peer's time to quantize and to apply a round that sends this share of the parameters."""
     costs = conditions.costs
     parameter_s = costs.scan_s + share * costs.send_s + rank * costs.direction_s
-    return costs.fixed_s + conditions.state_bytes / 4 / conditions.num_shards * parameter_s
+    calls_s = costs.fixed_s + (costs.low_rank_s if rank else 0.0)
+    return calls_s + conditions.state_bytes / 4 / conditions.num_shards * parameter_s
 
 
 def _link_loads(gossip: GossipConfig, conditions: Conditions) -> tuple[float, ...]:
@@ -291,14 +298,24 @@ def _download_s(gossip: GossipConfig, conditions: Conditions) -> float:
     if conditions.num_nodes == 1:
         return 0.0
 
-    if gossip.averages_gradients:
-        num_models = 1
-        optimizer_bytes = conditions.optimizer_bytes
-    else:
-        num_models = max(1, count_references(gossip, conditions.num_peers))
-        optimizer_bytes = conditions.compact_optimizer_bytes
+    num_models = max(1, count_references(gossip, conditions.num_peers))
+    num_bytes = num_models * conditions.state_bytes + _downloaded_optimizer_bytes(gossip, conditions)
+    return num_bytes / conditions.bytes_per_s
+
+
+def _downloaded_optimizer_bytes(gossip: GossipConfig, conditions: Conditions) -> float:
     num_parameters = conditions.state_bytes / (8 if gossip.average_momentum else 4)
-    return (num_models * conditions.state_bytes + optimizer_bytes * num_parameters) / conditions.bytes_per_s
+    is_whole = gossip.averages_gradients or not count_references(gossip, conditions.num_peers)
+    return num_parameters * (conditions.optimizer_bytes if is_whole else conditions.compact_optimizer_bytes)
+
+
+def _host_bytes(gossip: GossipConfig, conditions: Conditions) -> int:
+    state_bytes, is_cpu = conditions.state_bytes, not conditions.has_gpu
+    num_bytes = host_memory_bytes(
+        gossip, state_bytes, num_peers=conditions.num_peers, is_cpu=is_cpu, has_adam=conditions.has_adam
+    )
+    num_bytes += download_memory_bytes(state_bytes, optimizer_bytes=_downloaded_optimizer_bytes(gossip, conditions))
+    return num_bytes + int(state_bytes) * (conditions.num_shards > 1)  # a copy of the model
 
 
 def _predict_gradients(gossip: GossipConfig, conditions: Conditions, *, bits: int | None) -> Prediction:
@@ -325,6 +342,7 @@ def _predict_gradients(gossip: GossipConfig, conditions: Conditions, *, bits: in
         average="gradients",
         distance=(0.0, 0.0),
         rounds_lost=0.0,  # they are repeated
+        host_bytes=_host_bytes(gossip, conditions),
         replacement_s=_RESTART_S + download_s,
         steps_kept=found.steps_kept / (1 + idle_s / conditions.lifetime_s),
         samples_to_loss=samples,
@@ -431,10 +449,7 @@ def predict(
         speedup=ddp_speedup(num_peers) / samples * between_s / interval_s,
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
         replacement_s=replacement_s,
-        host_bytes=host_memory_bytes(
-            resized, state_bytes, num_peers=num_peers, is_cpu=not conditions.has_gpu, has_adam=conditions.has_adam
-        )
-        + int(state_bytes) * (conditions.num_shards > 1),  # a copy of the model
+        host_bytes=_host_bytes(resized, conditions),
         gpu_bytes=conditions.has_gpu
         * device_memory_bytes(
             resized, state_bytes / conditions.num_shards, num_peers=num_peers, has_adam=conditions.has_adam

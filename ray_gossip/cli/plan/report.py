@@ -376,7 +376,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "Throughput: relative to a swarm that neither averages nor loses peers. DDP sends float32 at the link's full\n"
         "rate during the backward pass, or after it up to 1 MiB, and loses no peer.\n"
         "Samples: late or coarse rounds need more, as fitted to a small GPT. The time follows from both.\n"
-        "Memory: the most that averaging needs beside training, with the copy for the gain of Adam's steps.\n"
+        "Memory: the most that averaging needs beside training, with a download, and with Adam's copy for the gain.\n"
     )
     if conditions.num_shards > 1:
         stream.write("On the host, it includes a copy of the model, but neither frozen parameters nor checkpoints.\n")

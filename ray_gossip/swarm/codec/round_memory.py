@@ -42,7 +42,7 @@ def device_memory_bytes(gossip: GossipConfig, shard_bytes: float, *, num_peers: 
 def host_memory_bytes(
     gossip: GossipConfig, state_bytes: float, *, num_peers: int, is_cpu: bool = True, has_adam: bool = False
 ) -> int:
-    """Returns about the most that a peer needs in host memory for a state of this size in float32."""
+    """Returns what a peer needs in host memory for a state of this size in float32, unless somebody downloads."""
     codec_bytes = codec_memory_bytes(gossip, state_bytes, num_peers=num_peers)
     # A message and its answer are shared with the network process, which also has a second answer and the residuals.
     network_bytes = state_bytes * (3 + count_references(gossip, num_peers) / min(gossip.resolved_group_size, num_peers))
@@ -50,3 +50,11 @@ def host_memory_bytes(
         return int(network_bytes + codec_bytes + gain_memory_bytes(gossip, state_bytes, has_adam=has_adam))
     # The codec moves to an accelerator in the first round, before which only the message takes memory.
     return int(max(network_bytes, state_bytes + codec_bytes))
+
+
+def download_memory_bytes(state_bytes: float, *, optimizer_bytes: float) -> int:
+    """Returns the most host memory that a download adds for a while, in the donor or in the receiver.
+
+    The copy passes from one process of a peer to the other, and the means that arrive meanwhile are kept.
+    """
+    return int(2 * (state_bytes + optimizer_bytes) + 3 * state_bytes)

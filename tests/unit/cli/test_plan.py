@@ -306,7 +306,8 @@ def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
 def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
     """Eight peers in pairs keep a reference for each of three axes."""
     plan = planned(capsys, *words, *OWN_MODEL, "--peers", "8")
-    assert plan["yours"]["host_bytes"] == bytes_per_parameter * 1e6
+    for_download = 2 * (4 + 4) + 12  # two copies of the weights and the momentum, and the means
+    assert plan["yours"]["host_bytes"] == (bytes_per_parameter + for_download) * 1e6
 
 
 @pytest.mark.thorough
@@ -374,7 +375,7 @@ def test_plan_explains_traffic_and_memory_of_sharded_peer(capsys):
     (row,) = (line for line in out.splitlines() if line.startswith("MB sent per round"))
     assert [float(cell) for cell in row.split()[-2:]] == [4 * 2 * (size - 1) / size for size in (2, 4)]
     assert "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times" in out
-    assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.016", "0.014"]
+    assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.044", "0.014"]
 
 
 RESNET_BYTES = 4 * 11.2e6
