@@ -122,12 +122,12 @@ DIED = CallInterruptedError("it died")
 
 @pytest.mark.thorough
 def test_finished_peer_idles_until_run_ends():
-    network, over = Finishing(DIED, "done"), threading.Event()
+    network, over = Finishing(DIED), threading.Event()
     engine = engine_on(network)
     for turn, _ in enumerate(engine.wait_for_driver_peers(7, over)):
         if turn == 2:
             over.set()
-    assert network.asked == 2 * [("record_progress", {"is_done": True, "local_step": 7})]
+    assert network.asked == [("update_record", {"is_done": True})], "the client repeats it for a new process"
     assert network.num_checks == 3, "each check would restart a dead process"
 
 
