@@ -301,7 +301,7 @@ def paced_until(peer: GossipPeer, enough: Path) -> list[RoundReport]:
 def test_network_process_dying_at_any_stage_of_join_is_replaced(tmp_path: Path) -> None:
     options, state = settings(), torch.linspace(-1, 1, SIZE)
     with start_swarm(options, SIZE, build=FrailPeer) as starters:
-        assert len(starters[1].call(notices)) == 3  # one more died during a restart
+        assert len(starters[1].call(notices)) == 2  # the first had not started, and the last died during a restart
         starters.call_with_per_peer_argument(GossipPeer.set_values, [state, state])
         joining_peer = RemotePeer(FrailPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
         with RemotePeerGroup([joining_peer]):
