@@ -1,6 +1,6 @@
 """Compares the test loss with DDP's, for each kind of work in `support/recipes.py`.
 
-Four processes train each recipe with the same weights, batches and learning rates. Only the wrapper differs:
+The processes train each recipe with the same weights, batches and learning rates. Only the wrapper differs:
 
     DDP          DistributedDataParallel with gloo
     on time      gossip as on a fast link: each step waits for a round of four bits
@@ -18,6 +18,7 @@ The pace is fixed, so the losses do not depend on the load of the machine.
     python benchmarks/breadth.py                                 about half an hour on two cores
     python benchmarks/breadth.py --only Transformer --seeds 1
     python benchmarks/breadth.py --bits 0.25
+    python benchmarks/breadth.py --bits 0.25 --only WideTransformer --peers 8 --steps 2000 --seeds 2
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from typing import Any
 
 import torch
 from support.machines import run_machines
-from support.recipes import NUM_PEERS, RECIPES, Recipe
+from support.recipes import RECIPES, SMALL_RECIPES, Recipe
 from support.report import conclude, make_parser, print_table
 from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -45,6 +46,7 @@ GOSSIP_SETTINGS: dict[str, dict[str, Any]] = {
 }
 WARMUP_SHARE = 0.1
 NUM_TEST_BATCHES = 300
+TIMEOUT_S = 4 * 3600  # for each recipe
 
 Losses = dict[str, list[float]]  # for each method, by seed
 
@@ -73,7 +75,7 @@ def train(recipe: Recipe, model: nn.Module, rows: Tensor, *, seed: int, num_step
 
     optimizer = recipe.build_optimizer()
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lr_factor)
-    torch.manual_seed(NUM_PEERS * seed + distributed.get_rank())
+    torch.manual_seed(distributed.get_world_size() * seed + distributed.get_rank())
     for _ in range(num_steps):
         optimizer.zero_grad()
         model(draw_batch(recipe, rows)).backward()
@@ -104,7 +106,7 @@ def measure(name: str, num_seeds: int, num_steps: int, bits: float | None) -> Lo
             torch.manual_seed(seed)
             recipe = RECIPES[name]()
             train_rows, test_rows = recipe.split()
-            shard = recipe.shard(train_rows, rank)
+            shard = recipe.shard(train_rows, rank, distributed.get_world_size())
             if method == "DDP":
                 train(recipe, DistributedDataParallel(recipe), shard, seed=seed, num_steps=num_steps)
             elif method == "one machine" and rank == 0:
@@ -135,13 +137,14 @@ def to_row(losses: Losses, methods: list[str]) -> list[str]:
 
 def main() -> int:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", nargs="+", choices=RECIPES, default=[*RECIPES])
+    parser.add_argument("--only", nargs="+", choices=RECIPES, default=SMALL_RECIPES)
+    parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--seeds", type=int, default=3, help="their number")
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--bits", type=float, help="for each parameter, from 0.01 to 1.25")
     options = parser.parse_args()
-    if min(options.seeds, options.steps) < 1:
-        parser.error("--seeds and --steps must be at least 1")
+    if min(options.peers, options.seeds, options.steps) < 1:
+        parser.error("--peers, --seeds and --steps must be at least 1")
     if options.bits is not None and not 0.01 <= options.bits <= 1.25:
         parser.error("--bits must be from 0.01 to 1.25")
 
@@ -149,7 +152,13 @@ def main() -> int:
     results: dict[str, Losses] = {}
     for name in options.only:
         results[name], *_ = run_machines(
-            measure, NUM_PEERS, name=name, num_seeds=options.seeds, num_steps=options.steps, bits=options.bits
+            measure,
+            options.peers,
+            timeout_s=TIMEOUT_S,
+            name=name,
+            num_seeds=options.seeds,
+            num_steps=options.steps,
+            bits=options.bits,
         )
         print(name, *to_row(results[name], methods), sep=" | ", flush=True)
 

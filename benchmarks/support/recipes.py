@@ -1,4 +1,4 @@
-"""The kinds of work of `breadth.py`: small models, each with its data, loss and optimizer. None needs a download."""
+"""The kinds of work of `breadth.py`: models, each with its data, loss and optimizer."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from sklearn.datasets import load_digits, load_wine
 from torch import Tensor, nn, optim
 from torch.nn import functional
 
+from ray_gossip import config, data
 from ray_gossip.models.gpt import GPT
+from ray_gossip.models.resnet7 import ResNet7
 from support.python_manual import TEXT
 
-NUM_PEERS = 4
 NUM_CHARACTERS = 128
 TEST_EVERY = 5  # every fifth row is held out
 PIXEL_NOISE = 0.4  # clean digits are so easy that all methods would reach a loss near zero
@@ -31,8 +32,8 @@ class Recipe(nn.Module):
     def build_optimizer(self) -> optim.Optimizer:
         return optim.AdamW(self.parameters(), lr=0.005)
 
-    def shard(self, rows: Tensor, rank: int) -> Tensor:
-        return rows[rank::NUM_PEERS]
+    def shard(self, rows: Tensor, rank: int, num_peers: int) -> Tensor:
+        return rows[rank::num_peers]
 
     def split(self) -> tuple[Tensor, Tensor]:
         """Returns the rows for training and those for testing."""
@@ -46,16 +47,18 @@ class Transformer(Recipe):
 
     batch_size = 8
     clip_norm = 1.0
+    width = 64
+    lr = 0.0045
 
     def __init__(self) -> None:
         super().__init__()
-        self.network = GPT((32,), NUM_CHARACTERS)
+        self.network = GPT((32,), NUM_CHARACTERS, self.width)
 
     def load_rows(self) -> Tensor:
         return _load_text(length=33)
 
     def build_optimizer(self) -> optim.Optimizer:
-        return optim.AdamW(self.parameters(), lr=0.0045, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+        return optim.AdamW(self.parameters(), lr=self.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
 
     def forward(self, rows: Tensor) -> Tensor:
         return functional.cross_entropy(self.network(rows[:, :-1]).mT, rows[:, 1:])
@@ -181,8 +184,8 @@ class DifferentClasses(Recipe):
         super().__init__()
         self.network = _perceptron(64, 10)
 
-    def shard(self, rows: Tensor, rank: int) -> Tensor:
-        return rows[rows[:, -1].argsort(stable=True)].tensor_split(NUM_PEERS)[rank]
+    def shard(self, rows: Tensor, rank: int, num_peers: int) -> Tensor:
+        return rows[rows[:, -1].argsort(stable=True)].tensor_split(num_peers)[rank]
 
     def forward(self, rows: Tensor) -> Tensor:
         return functional.cross_entropy(self.network(_noisy_pixels(rows)), rows[:, -1].long())
@@ -202,7 +205,48 @@ class UnscaledFeatures(Recipe):
         return functional.cross_entropy(self.network(rows[:, :-1]), rows[:, -1].long())
 
 
-RECIPES = {each.__name__: each for each in Recipe.__subclasses__()}
+SMALL_RECIPES = [each.__name__ for each in Recipe.__subclasses__()]
+
+
+class WideTransformer(Transformer):
+    """The same GPT with 1.6 million parameters."""
+
+    batch_size = 4
+    width = 256
+    lr = 0.002
+
+
+class ResNet(Recipe):
+    """The built-in ResNet-7 classifies CIFAR-10, which it downloads, with SGD and momentum."""
+
+    batch_size = 8
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.network = ResNet7(3, 10, nn.BatchNorm2d)
+
+    def split(self) -> tuple[Tensor, Tensor]:
+        return _load_cifar10()
+
+    def build_optimizer(self) -> optim.Optimizer:
+        return optim.SGD(self.parameters(), lr=0.05, momentum=0.9, weight_decay=5e-4)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        images = (rows[:, :-1].view(-1, 3, 32, 32).float() - 120) / 62
+        return functional.cross_entropy(self.network(images), rows[:, -1].long())
+
+
+RECIPES = {each.__name__: each for each in (*Recipe.__subclasses__(), WideTransformer)}
+
+
+@functools.cache
+def _load_cifar10() -> tuple[Tensor, Tensor]:
+    """Returns the rows for training and for testing: the bytes of an image, followed by its label."""
+    images = data.load(config.load(overrides=["data.name=cifar10", "data.download=true"]).data)
+    return (
+        torch.column_stack([images.train_inputs.flatten(1), images.train_labels.byte()]),
+        torch.column_stack([images.test_inputs.flatten(1), images.test_labels.byte()]),
+    )
 
 
 @functools.cache
