@@ -72,6 +72,7 @@ MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left
 MAX_ERROR = 0.01  # of the mean, relative to its norm
 RANK, MAX_LOW_RANK_ERROR = 40, 0.25  # its means are rounded at random, which leaves about 0.15
 JOIN_WIDTH, JOIN_MBIT_PER_S, JOIN_STEP_S = 1024, 20, 0.1  # a download then takes several rounds
+JOIN_TIMEOUT_S = 120
 MAX_JOIN_ERROR = 0.1  # of the mean weight, which falls by a few percent in the steps that peers are apart
 TRAINING_STEPS = 100
 # From DDP on the CPU, relative to its loss. The overflow has the default pace, whose means may be late.
@@ -337,18 +338,22 @@ class JoiningPeer:
 
     def join(self, addresses: list[str]) -> list[str]:
         config = {"gossip": {"low_rank": RANK, "steps": 1}, "emulate": {"mbit_per_s": JOIN_MBIT_PER_S}}
-        with mock.patch.object(Codec, "apply_missed_round", autospec=True, side_effect=self._replay):
-            self.replayed_on = Counter[str]()
+        self.replayed_on, replay = Counter[str](), Codec.apply_missed_round
+
+        def count_and_replay(codec: Codec, *arguments: Any) -> None:
+            self.replayed_on[codec.rows.link.device.type] += 1
+            replay(codec, *arguments)
+
+        with mock.patch.object(Codec, "apply_missed_round", count_and_replay):
             self.peer = ray_gossip.join(self.model, initial_peers=addresses, config=config)
         return [*self.peer.multiaddrs]
 
-    def _replay(self, codec: Codec, *arguments: Any, replay: Any = Codec.apply_missed_round) -> None:
-        self.replayed_on[codec.rows.link.device.type] += 1
-        replay(codec, *arguments)
-
     def train(self, group_size: int, num_rounds: int) -> None:
         """Ends after so many rounds with a group of this size."""
+        deadline = time.monotonic() + JOIN_TIMEOUT_S
         while num_rounds > 0:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{num_rounds} rounds with {group_size} members are missing")
             time.sleep(JOIN_STEP_S)
             self.optimizer.step()
             reports = self.peer.step()

@@ -199,15 +199,15 @@ def measure_memory(millions: float) -> dict[str, Any]:
 
 def measure_launches() -> dict[str, dict[str, float]]:
     # A baseline of the other parts may lack what that module imports.
-    from support.lone_rounds import GPT2_RANK, LonePeer, build_gpt2, build_resnet18, count_resnet18_step, count_round
+    from support.lone_rounds import GPT2_RANK, LonePeer, build_gpt2, build_resnet, count_resnet18_step, count_round
 
     distributed.init_process_group("gloo")
     cuda_runtime.skip_pinned_writes()
     peers = {
-        "ResNet-18, channels_last": LonePeer(*build_resnet18("channels_last")),
-        "the same, with a sketch": LonePeer(*build_resnet18("channels_last"), is_sampled=True),
-        "the same, low rank": LonePeer(*build_resnet18("channels_last"), rank=32),
-        "ResNet-18, contiguous": LonePeer(*build_resnet18("contiguous_format")),
+        "ResNet-18, channels_last": LonePeer(*build_resnet("channels_last")),
+        "the same, with a sketch": LonePeer(*build_resnet("channels_last"), is_sampled=True),
+        "the same, low rank": LonePeer(*build_resnet("channels_last"), rank=32),
+        "ResNet-18, contiguous": LonePeer(*build_resnet("contiguous_format")),
         "GPT-2, float32": LonePeer(*build_gpt2(torch.float32)),
         "GPT-2, low rank": LonePeer(*build_gpt2(torch.float32), rank=GPT2_RANK),
         "GPT-2, bfloat16": LonePeer(*build_gpt2(torch.bfloat16)),

@@ -30,7 +30,7 @@ from . import cuda_runtime
 
 GPT2_RANK = 72  # a quarter of a bit
 _NUM_CALLS = 20  # in so many rounds, all second moments have their turn
-_LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy
+LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy
 
 
 class LonePeer:
@@ -73,20 +73,16 @@ class LonePeer:
             self.apply()
 
 
-def build_resnet18(memory_format: str) -> tuple[nn.Module, Optimizer]:
-    return build_resnet(memory_format, "resnet18")
-
-
-def build_resnet(memory_format: str, name: str) -> tuple[nn.Module, Optimizer]:
+def build_resnet(memory_format: str, name: str = "resnet18", device: str = "cuda") -> tuple[nn.Module, Optimizer]:
     options = config.load(overrides=[f"model.name={name}"]).model
     model: Any = models.build(options, in_shape=(3, 32, 32), num_classes=10, seed=0)
-    model.to("cuda", memory_format=getattr(torch, memory_format))
+    model.to(device, memory_format=getattr(torch, memory_format))
     return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
 
 
-def build_gpt2(dtype: torch.dtype) -> tuple[nn.Module, Optimizer]:
+def build_gpt2(dtype: torch.dtype, device: str = "cuda") -> tuple[nn.Module, Optimizer]:
     """Returns a model with the 148 tensors of GPT-2."""
-    with torch.device("cuda"):
+    with torch.device(device):
         layers = [nn.TransformerEncoderLayer(768, 12, 3072) for _ in range(12)]
         model = nn.Sequential(nn.Embedding(50257, 768), nn.Embedding(1024, 768), *layers, nn.LayerNorm(768)).to(dtype)
     return model, torch.optim.AdamW(model.parameters(), fused=True)
@@ -122,7 +118,7 @@ def count_gain(model: nn.Module, optimizer: Optimizer) -> dict[str, float]:
 
 def count_resnet18_step() -> dict[str, float]:
     """The stand-in lacks cuDNN, without which a convolution loops over the batch. So the batch has one image."""
-    model, optimizer = build_resnet18("contiguous_format")
+    model, optimizer = build_resnet("contiguous_format")
     images, labels = torch.zeros(1, 3, 32, 32, device="cuda"), torch.zeros(1, dtype=torch.int64, device="cuda")
 
     def step() -> None:
@@ -145,7 +141,7 @@ def _count(work: Callable[[], None]) -> dict[str, float]:
         before, started_s = cuda_runtime.read_counts(), time.thread_time()
         work()
         took_s, counts = time.thread_time() - started_s, cuda_runtime.read_counts().since(before)
-        times_ms.append(1000 * took_s - counts.copy_ns / 1e6 + _LAUNCH_MS * (counts.kernels + counts.copies))
+        times_ms.append(1000 * took_s - counts.copy_ns / 1e6 + LAUNCH_MS * (counts.kernels + counts.copies))
     total = cuda_runtime.read_counts().since(first)
     means = {name: getattr(total, name) / _NUM_CALLS for name in ("kernels", "thread_blocks", "copies", "waits")}
     return means | {"host_ms": statistics.median(times_ms)}

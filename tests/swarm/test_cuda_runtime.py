@@ -18,7 +18,6 @@ from benchmarks.support.lone_rounds import (
     LonePeer,
     build_gpt2,
     build_resnet,
-    build_resnet18,
     count_gain,
     count_round,
 )
@@ -163,7 +162,7 @@ def count_launches(build, form):
 
 
 def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
-    found = on_cuda(count_launches, build_resnet18, "channels_last")
+    found = on_cuda(count_launches, build_resnet, "channels_last")
     assert found["kernels"] + found["copies"] <= 60
     assert found["waits"] == 0
 
@@ -235,7 +234,7 @@ def count_launches_of_gain(build, form):
 @pytest.mark.parametrize(
     ("build", "form", "most"),
     [
-        (build_resnet18, "channels_last", 0),
+        (build_resnet, "channels_last", 0),
         (build_gpt2, torch.float32, 20),
         pytest.param(build_gpt2, torch.bfloat16, 100, marks=pytest.mark.slow),
     ],
@@ -250,7 +249,7 @@ def test_gain_adds_few_launches_and_no_wait(on_cuda, build, form, most):
 
 def count_watching_for_clip():
     """Returns the launches that it adds to 61 steps of SGD after the first samples, and all waits."""
-    model, optimizer = build_resnet18("channels_last")
+    model, optimizer = build_resnet("channels_last")
     state = LonePeer(model, optimizer).state
 
     def count_steps(num_steps):
