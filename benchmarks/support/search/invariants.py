@@ -23,6 +23,7 @@ _DEATHS = ("death", "replacement")
 _SETTLE_S = 25.0  # for a death to be noticed, or for a healed cut
 _OUTDATED_S = 35.0  # after a fault, until every model counts again
 _LONGEST_LOAN_S = 5.0  # of shared work on a slow link. Nobody can take over the last loan
+_JOIN_S = 6.0  # until a peer averages with GPUs, whose link carries a model in a fraction of a second
 _DOWNLOAD_MBIT = 4.0  # a model with Adam's state
 _DROPPED_WEIGHT = 0.15  # of one peer's share. Work with less weight in the final model counts as dropped
 _ROUND_S = 5.0  # about the longest time between two averages of a parameter
@@ -36,6 +37,7 @@ def find_violations(run: Run) -> list[str]:
     checks = (
         _check_errors,
         _check_recovery,
+        _check_joins,
         _check_late_drops,
         _check_members,
         _check_result,
@@ -169,6 +171,17 @@ def _steps_ahead(run: Run, peer: Peer, at_s: float) -> int:
     counts = {each: sum(step.at_s < at_s for step in each.steps) for each in _survivors(run) if each.is_founder}
     count = counts.get(peer, max(counts.values(), default=0))  # a joining peer follows the rounds of the foremost
     return count - min(counts.values(), default=0) if run.scenario.work == "equal steps" else 0
+
+
+def _check_joins(run: Run) -> Iterator[str]:
+    """A joining peer does not chase a swarm that makes means faster than it replays them."""
+    for peer in run.peers:
+        deadline_s = peer.started_s + _JOIN_S
+        is_disturbed = any(each.kind != "join" and each.began_s < deadline_s for each in run.disturbances)
+        if peer.is_founder or not run.scenario.replay_s or is_disturbed or _first_end_s(run) < deadline_s:
+            continue
+        if not any(step.has_averaged and step.at_s < deadline_s for step in peer.steps):
+            yield f"recovery: {peer} has not averaged within {_JOIN_S:.0f} s of its start"
 
 
 def _check_late_drops(run: Run) -> Iterator[str]:

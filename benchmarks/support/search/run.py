@@ -11,15 +11,18 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 import ray_gossip
+from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.network.channel import MessageKind
 from ray_gossip.swarm.protocol.members import MembershipView
@@ -107,6 +110,17 @@ class Peer:
         return f"machine {self.machine.number}"
 
 
+def _slow_replay(seconds: float) -> AbstractContextManager[object]:
+    """Makes each missed mean take so long to apply."""
+    replay = Codec.apply_missed_round
+
+    def wait_and_replay(*arguments: Any) -> None:
+        time.sleep(seconds)
+        replay(*arguments)
+
+    return mock.patch.object(Codec, "apply_missed_round", wait_and_replay if seconds else replay)
+
+
 class Run:
     """Runs a scenario to its end.
 
@@ -139,7 +153,8 @@ class Run:
             SCHEDULER.spawn(SCHEDULER.running.process, partial(self._play, event))
         if scenario.links == "changing":
             SCHEDULER.spawn(SCHEDULER.running.process, self._change_links)
-        self.swarm.wait_until(lambda: not (self.swarm.running or self._num_pending), within_s=MAX_RUN_S)
+        with _slow_replay(scenario.replay_s):
+            self.swarm.wait_until(lambda: not (self.swarm.running or self._num_pending), within_s=MAX_RUN_S)
 
     # ---- the loop -------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 MAX_PEERS = 16  # in a run, including those that join
 FAULTS_FROM_S, FAULTS_UNTIL_S = 4.0, 24.0  # when faults begin, after the first step
+GPU_SHARE = 0.03  # of the scenarios. They are few and short, because each second has a hundred steps
+GPU_STEP_S, HOST_REPLAY_S = 0.01, 0.04  # a CPU needs about so long for a mean of ResNet-18
 
 # A value that stands twice is drawn twice as often.
 SETTINGS: dict[str, tuple[Any, ...]] = {
@@ -71,6 +73,7 @@ class Scenario(NamedTuple):
     steps_s: tuple[float, ...] = (0.25, 0.25, 0.25)  # of each initial peer
     slow_mbit_per_s: float = 3.0
     duration_s: float = 70.0  # without faults and waits
+    replay_s: float = 0.0  # for each missed mean
 
     @property
     def min_group_size(self) -> int | None:
@@ -127,6 +130,8 @@ class Scenario(NamedTuple):
 
 def draw_scenario(seed: int) -> Scenario:
     rng = random.Random(seed)
+    if random.Random(f"GPU {seed}").random() < GPU_SHARE:
+        return _draw_gpu_scenario(rng)
     scenario = _draw_settings(rng)
 
     # The cost of a simulation grows with its steps, and faster than the number of peers.
@@ -152,6 +157,24 @@ def possible_pairs(seeds: Iterable[int] = range(-20_000, 0)) -> set[tuple[Value,
     for seed in seeds:
         pairs |= draw_scenario(seed).value_pairs()
     return pairs
+
+
+def _draw_gpu_scenario(rng: random.Random) -> Scenario:
+    """Returns a swarm that makes means faster than a host replays them. A peer joins it, and a fault may follow."""
+    while (scenario := _draw_settings(rng)).peers > 3 or scenario.mode != "weights":
+        pass
+
+    join = Event("join", "one", "any", round(rng.uniform(1.0, 2.0), 2), 2.0, (0,))
+    fault = _draw_event(rng, scenario)._replace(at_s=round(rng.uniform(2.0, 12.0), 2), for_s=2.0)
+    return scenario._replace(
+        speeds=1,
+        latency="near",
+        events=(join, fault),
+        steps_s=(GPU_STEP_S,) * scenario.peers,
+        slow_mbit_per_s=50.0,
+        duration_s=14.0,
+        replay_s=HOST_REPLAY_S,
+    )
 
 
 def _draw_settings(rng: random.Random) -> Scenario:
