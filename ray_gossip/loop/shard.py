@@ -28,7 +28,7 @@ def shard_of(dataset: Any) -> Any:
     The part never changes, so learning-rate schedules can rely on its length, but nobody sees the part of a peer that
     is lost. A plain loop can use `peer.loader(dataset)` instead. Without a driver, it returns the data set as it is.
 
-    All processes of a peer get the same part: Lightning and Hugging Face split it among them by themselves.
+    All processes of a peer get the same part, which the trainer splits among them. Lightning splits no stream.
 
     Returns:
         A `torch.utils.data.Subset`, an `IterableDataset`, or a data set of Hugging Face or Ray, like the input.
