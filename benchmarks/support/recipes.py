@@ -209,15 +209,19 @@ SMALL_RECIPES = [each.__name__ for each in Recipe.__subclasses__()]
 
 
 class WideTransformer(Transformer):
-    """The same GPT with 1.6 million parameters."""
+    """The same GPT with 1.6 million parameters, in mixed precision."""
 
     batch_size = 4
     width = 256
     lr = 0.002
 
+    @torch.autocast("cpu", torch.bfloat16)
+    def forward(self, rows: Tensor) -> Tensor:
+        return super().forward(rows)
+
 
 class ResNet(Recipe):
-    """The built-in ResNet-7 classifies CIFAR-10, which it downloads, with SGD and momentum."""
+    """The built-in ResNet-7 classifies CIFAR-10, which it downloads, with SGD and momentum, in mixed precision."""
 
     batch_size = 8
 
@@ -231,6 +235,7 @@ class ResNet(Recipe):
     def build_optimizer(self) -> optim.Optimizer:
         return optim.SGD(self.parameters(), lr=0.05, momentum=0.9, weight_decay=5e-4)
 
+    @torch.autocast("cpu", torch.bfloat16)
     def forward(self, rows: Tensor) -> Tensor:
         images = (rows[:, :-1].view(-1, 3, 32, 32).float() - 120) / 62
         return functional.cross_entropy(self.network(images), rows[:, -1].long())
