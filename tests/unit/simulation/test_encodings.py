@@ -45,13 +45,16 @@ def test_each_group_sends_what_its_slowest_link_allows():
 @pytest.mark.slow
 @simulated
 def test_very_slow_link_keeps_its_references_when_a_peer_joins():
-    training = start(7, {6: 200}, group_size=4)
-    training.run(20)
+    training = start(7, {6: 25}, group_size=4)
+    for uncompressed_steps in (50, 100, 200):  # a whole first round would silence it, and it would be left out
+        training.run(8)
+        training.machines[6].link = link(uncompressed_steps)
+    training.run(8)
     joined_at_s = training.now_s
     training.add(STEP_S, link(0.2))
-    training.run(120)
+    training.run(80)
     averaged = averaged_since(training.trainers[6], joined_at_s)
-    assert len(averaged) > 120 / 8
+    assert len(averaged) > 80 / 8
     assert {each.bits for each in averaged} == {2}
     assert any(7 in each.group for each in averaged[-2:])
 
