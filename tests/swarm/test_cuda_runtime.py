@@ -181,6 +181,7 @@ def count_low_rank_round(model_name, rank):
 @pytest.mark.parametrize(
     ("model_name", "rank", "max_launches"),
     [
+        ("resnet18", 1, 120),  # as in a probe
         ("resnet18", 32, 120),  # a quarter of a bit
         pytest.param("resnet50", 34, 120, marks=pytest.mark.slow),
         pytest.param("resnet50", 137, 120, marks=pytest.mark.slow),  # one bit

@@ -151,7 +151,7 @@ class LowRankCodec:
                 parts = chunk.split(basis.float(), 1 - side), chunk.split(coefficients.transpose(0, 1), side)
                 for batch, directions, target in zip(chunk.batches, *parts, strict=True):
                     differences = self._subtract(batch, parameters, reference, packed)
-                    torch.bmm(directions, differences.mT if side else differences, out=target)
+                    _bmm(directions, differences.mT if side else differences, out=target)
 
                 values = chunk.sides[side].to_rows(coefficients)
                 values = torch.cat([values, _pad_stripes(stripes, rank)]) if chunk.is_last else values.contiguous()
@@ -263,14 +263,14 @@ class LowRankCodec:
             Integers. The norm of each row is its entry of `row_levels`.
         """
         identity = self._identity[: directions.shape[1], : directions.shape[1]]
-        grams = torch.add(torch.bmm(directions, directions.mT), identity, alpha=_JITTER * _NORM**2)
+        grams = torch.add(_bmm(directions, directions.mT), identity, alpha=_JITTER * _NORM**2)
         factors, _ = torch.linalg.cholesky_ex(grams)  # `cholesky` would wait for the device
         inverses = torch.linalg.solve_triangular(factors, identity, upper=False)
 
         units = _divide_coarsely(torch.linalg.vector_norm(inverses, dim=2, keepdim=True), _INVERSE_NORM)
         whole = torch.div(inverses, units, out=directions.new_empty(inverses.shape)).round_()
         high = whole.add(_DROPS_LOW_PART).sub_(_DROPS_LOW_PART)
-        total = torch.bmm(high, directions).add_(torch.bmm(whole.sub_(high), directions))
+        total = _bmm(high, directions).add_(_bmm(whole.sub_(high), directions))
         return total.mul_(units * row_levels).round_()
 
 
@@ -302,7 +302,7 @@ class _Move:
         for batch, directions, values in zip(chunk.batches, *parts, strict=True):
             left, right = (values, directions) if side else (directions, values)
             if batch.packed_at is not None:
-                torch.bmm(left.mT, right, out=batch.view(self._packed))
+                _bmm(left.mT, right, out=batch.view(self._packed))
             else:
                 self._add_products(batch, *((right.mT, left) if batch.tiles[0].is_flipped else (left.mT, right)))
 
@@ -317,8 +317,13 @@ class _Move:
             for target, *factors in zip(targets, left, right, strict=True):
                 target.addmm_(*factors)
         else:
-            pairs = zip(torch.bmm(left, right).unbind(), targets, strict=True)
+            pairs = zip(_bmm(left, right).unbind(), targets, strict=True)
             torch._foreach_add_(targets, [product.to(target.device) for product, target in pairs])
+
+
+def _bmm(left: Tensor, right: Tensor, *, out: Tensor | None = None) -> Tensor:
+    """For an outer product on a GPU, `torch.bmm` would build a Triton kernel, which needs a C compiler and seconds."""
+    return torch.mul(left, right, out=out) if left.shape[2] == 1 else torch.bmm(left, right, out=out)
 
 
 def _divide_coarsely(dividend: Tensor, divisor: Tensor | float) -> Tensor:
