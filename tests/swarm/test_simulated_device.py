@@ -15,7 +15,7 @@ from ray_gossip import config, data, models
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.errors import ConfigError, UserError
-from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
+from ray_gossip.events.records import Evaluation, Notice, PeerFinished, PeerStarted, RoundReport, Saved
 from ray_gossip.host.worker import Worker
 from ray_gossip.state.tensors.drift import DriftCheck
 from ray_gossip.state.tensors.flat_tensors import JoinedVectors
@@ -59,12 +59,15 @@ def settings(*overrides):
     return config.load(overrides=[*rounds, "swarm.gpus_per_peer=1", "train.eval_every=20", *overrides])
 
 
-def train(options, *, has_fault=False, **arguments):
+def train(options, **arguments):
     """Returns the records and the final model of each peer."""
     with start_workers(options, **arguments) as peers:
-        if has_fault:
-            peers.call_all(plant_fault)
         return peers.call_all(run), peers.call_all(saved_model)
+
+
+def fallbacks_in(records):
+    """A tensor that is left on the CPU makes a round fail, and the later ones then succeed on the CPU."""
+    return [each.text for each in only(Notice, records) if each.code == "round_device"]
 
 
 def saved_model(worker):
@@ -76,12 +79,13 @@ def resume_source(folder, saved):
     return ResumeSource(place=str(folder), **file, samples=saved.samples, is_same_shard=True)
 
 
-def check_builtin_loop(folder, has_fault):
+def check_builtin_loop(folder):
     overrides = f"model.factory={__name__}:make_classifier", "checkpoint.every_steps=20"
     options = settings(*overrides, "swarm.num_peers=2")
-    records, _ = train(options, has_fault=has_fault, checkpoint_dir=str(folder))
+    records, _ = train(options, checkpoint_dir=str(folder))
     for own in records:
         assert only(PeerStarted, own)[0].device == "sim:0 (Simulated)"
+        assert not fallbacks_in(own)
         assert sum(report.outcome == "averaged" for report in only(RoundReport, own)) >= 4
         assert only(PeerFinished, own)[0].final_outcome == "averaged"
         assert only(Evaluation, own)[-1].model == "merged"
@@ -133,19 +137,18 @@ class Loop:
 
     def finish(self):
         self.train(until=lambda peer: peer.rounds["averaged"] >= 3)
+        assert self.peer.swarm_client.engine.codec.rows.link.device.type == "sim"
         outcome = self.peer.leave()
         values = {name: tensor.cpu() for name, tensor in self.model.state_dict().items() if tensor.is_floating_point()}
         return outcome, self.optimizer_steps_at_join, {name: tensor.tolist() for name, tensor in values.items()}
 
 
-def check_late_peer(_, has_fault):
+def check_late_peer(_):
     peers = [RemotePeer(Loop, [])]
     try:
         peers[0].receive(START_S)
         addresses = peers[0].call(Loop.multiaddrs)
         peers[0].call(Loop.warm_up)
-        if has_fault:
-            peers[0].call(plant_fault)
         peers[0].send(Loop.finish)
         peers.append(RemotePeer(Loop, addresses))
         peers[1].receive(START_S)
@@ -169,12 +172,10 @@ def count_collectives(_):
     return torch.sim.counts["collectives"]
 
 
-def check_two_ranks(folder, has_fault):
+def check_two_ranks(folder):
     factory = f"data.factory={__name__}:load_digits", f"data.args={{folder: {folder}}}"
     options = settings(*factory, "swarm.num_peers=2", "swarm.gpus_per_peer=2", "swarm.final_s=120")
     with start_workers(options) as peers:
-        if has_fault:
-            peers.call_all(plant_fault)
         for records, end_s in peers.call_all(run_and_time_end):
             assert only(PeerFinished, records)[0].final_outcome == "averaged"
             assert only(Evaluation, records)[-1].accuracy > 0.8
@@ -184,20 +185,22 @@ def check_two_ranks(folder, has_fault):
     assert {path.name for path in folder.glob("device-*")} == {"device-0", "device-1"}
 
 
-RUNS = [check_builtin_loop, check_late_peer, check_two_ranks]
-
-
-@pytest.mark.parametrize("check", RUNS)
 @pytest.mark.slow
+@pytest.mark.parametrize("check", [check_builtin_loop, check_late_peer, check_two_ranks])
 def test_peers_train_and_average_on_simulated_gpu(on_device, check, tmp_path):
-    on_device(check, tmp_path, False)
+    on_device(check, tmp_path)
+
+
+def find_fallbacks_after_fault():
+    with start_workers(settings("swarm.num_peers=2")) as peers:
+        peers.call_all(plant_fault)
+        return [*map(fallbacks_in, peers.call_all(run))]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("check", RUNS)
-def test_tensor_left_on_cpu_raises_device_mismatch_error(on_device, check, tmp_path):
-    with pytest.raises(AssertionError, match="Expected all tensors to be on the same device"):
-        on_device(check, tmp_path, True)
+def test_tensor_left_on_cpu_is_named_as_the_cause_of_a_fallback(on_device):
+    for (text,) in on_device(find_fallbacks_after_fault):
+        assert "Expected all tensors to be on the same device" in text
 
 
 def make_trainer(*overrides):
