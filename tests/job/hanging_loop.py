@@ -64,17 +64,3 @@ def train(config: dict[str, Any]) -> None:
                 break
         with no_hang_timeout():
             time.sleep(config["pause_s"] if peer.peer_index == 0 else 0)
-
-
-def share_work(config: dict[str, Any]) -> None:
-    """Shares an epoch. Peer 1 hangs after `hang_at` steps. Peer 0 stays in its script for `tail_s` after the epoch."""
-    with ray_gossip.join(torch.nn.Linear(4, 1)) as peer:
-        sampler = peer.sampler(range(config["num_samples"]))
-        for _ in sampler.epochs(1):
-            for _ in sampler:
-                time.sleep(0.02)
-                peer.step(samples=1)
-                peer.checkpoint()
-                if peer.peer_index == 1 and peer.local_step == config.get("hang_at"):
-                    threading.Event().wait()
-        time.sleep(config.get("tail_s", 0) if peer.peer_index == 0 else 0)

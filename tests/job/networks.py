@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from pathlib import Path
@@ -59,15 +58,6 @@ class Hurried(Slow):
         if self._step_s and self._order.exists():
             self._step_s = 0
         return super().forward(inputs)
-
-
-class Unlike(Slow):
-    """Takes its time in one process: in the first that makes the file `order`."""
-
-    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, order: str, step_s: float) -> None:
-        super().__init__(in_shape, num_classes)
-        with contextlib.suppress(FileExistsError), Path(order).open("x"):
-            self._step_s = step_s
 
 
 class Fragile(Slow):

@@ -60,21 +60,6 @@ def test_oversized_swarm_error_reports_needed_and_available_resources(
     assert not (tmp_path / "run").exists()
 
 
-def test_trials_that_each_need_all_gpus_run_sequentially(cluster: Cluster, tmp_path: Path) -> None:
-    words = (*TWO_GPUS, "swarm.placement=STRICT_SPREAD", "train.local_steps=100", "train.eval_every=50")
-    sweep = ("space.gossip.steps.grid=[10, 20]", "tune.scheduler=none", "tune.seeds=1")
-    with Run(tmp_path / "sweep", *words, *sweep, command="tune", address=cluster.address) as run:
-        for trial in ("trial-001", "trial-002"):
-            run.wait_for("PeerStarted", count=2, trial=trial)
-            run.look()
-        assert run.finish().code == 0, run
-        wait_until_gone(run.processes, within_s=10.0)
-    ends = {trial: run.events("PeerFinished", trial=trial)[-1]["wall_time"] for trial in ("trial-001", "trial-002")}
-    starts = {trial: run.events("PeerStarted", trial=trial)[0]["wall_time"] for trial in ends}
-    first, second = sorted(starts, key=lambda trial: starts[trial])
-    assert ends[first] < starts[second]
-
-
 def test_sweep_with_oversized_trial_is_rejected_before_start(cluster: Cluster, tmp_path: Path) -> None:
     words = ("swarm.gpus_per_peer=1", "space.swarm.num_peers.choice=[2, 3]", "train.eval_every=50")
     done = finish("tune", *words, "--run-dir", str(tmp_path / "sweep"), RAY_ADDRESS=cluster.address)

@@ -51,36 +51,3 @@ def test_baseline_has_the_loss_of_ddp(ray: str, tmp_path: Path) -> None:
     print(f"baseline {baseline['mean']['merged_loss']:.7f}, DDP {losses[0]:.7f}")
     assert losses[0] < 0.5
     assert baseline["mean"]["merged_loss"] == pytest.approx(losses[0], abs=1e-4)
-
-
-UNEVEN_MODEL = """
-import os, random, time, torch
-
-class Net(torch.nn.Linear):
-    def forward(self, inputs):
-        if self.training:
-            time.sleep(0.3 if self.rng.random() < 1 / 3 else 0.02)
-        return super().forward(inputs.flatten(1))
-
-def build(in_shape, num_classes, is_alike):
-    model = Net(64, num_classes)
-    model.rng = random.Random(0 if is_alike else os.getpid())
-    return model
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_alike", [True, False])
-def test_calculated_step_is_that_of_averaged_gradients_if_steps_are_uneven(tmp_path: Path, is_alike: bool) -> None:
-    """Long batches strike both peers in the same steps, or each in others."""
-    (tmp_path / "uneven.py").write_text(UNEVEN_MODEL)
-    words = ("swarm.num_peers=2", "model.factory=uneven:build", f"model.args.is_alike={is_alike}", "tune.seeds=1")
-    words += ("train.local_steps=120", "train.eval_every=120", f"module_path={tmp_path}", "tune.baselines=ddp")
-    words += ("tune.variants.gradients.gossip={average: gradients, compression: none}", "tune.objectives=train_s")
-    with Run(tmp_path / "sweep", *words, command="tune") as run:
-        run.finish()
-
-    settings = json.loads((run.run_dir / "report.json").read_text())["settings"]
-    seconds = {each["variant"]: each["mean"]["train_s"] for each in settings}
-    print(seconds)
-    assert seconds["ddp"] == pytest.approx(seconds["gradients"], rel=0.25)

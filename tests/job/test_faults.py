@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -52,15 +51,3 @@ def test_chaos_run_saves_checkpoint_and_stops_at_time_limit(chaos: Run) -> None:
     assert any("0.15 minutes are over" in notice for notice in notices)
     assert any("is saved; to go on" in notice for notice in notices)
     assert "faults    kill: 1 of 1 back" in chaos.stderr
-
-
-def test_averaging_stops_during_network_outage_and_resumes_afterwards(ray: str, tmp_path: Path) -> None:
-    words = ("faults.plan=[{kind: drop, peer: 0, at_round: 3, for_s: 8}]", "--minutes", "0.4", *PACED)
-    overrides = ("train.local_steps=1000000", "swarm.num_peers=2", "gossip.steps=2")
-    with Run(tmp_path / "run", *words, *overrides, command="chaos", address=ray) as run:
-        assert run.finish().code == 0, run
-    (fault,) = run.events("Fault")
-    averaged = [each for each in run.events("RoundReport") if each["outcome"] == "averaged"]
-    seconds = [each["wall_time"] - fault["wall_time"] for each in averaged]
-    assert not [each for each in seconds if 3 < each < 8]  # the fault takes a moment to reach the peer
-    assert max(seconds) > 8

@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
 
-from tests.job.runs import COMMAND, ROOT, finish_in
-from tests.job.test_jobs import Head
+from tests.job.runs import COMMAND, ROOT, finish_forked, finish_in
 
 pytestmark = pytest.mark.slow
 
@@ -25,8 +23,8 @@ def folder(tmp_path: Path) -> Path:
 
 
 def train(folder: Path, ray: str, *words: str):
-    command = [*COMMAND, "train", "configs/gpt.yaml", "swarm.num_peers=2", "--run-dir", "runs/gpt", *words]
-    return finish_in(folder, command, environment={"RAY_ADDRESS": ray})
+    command = ["ray-gossip", "train", "configs/gpt.yaml", "swarm.num_peers=2", "--run-dir", "runs/gpt", *words]
+    return finish_forked(folder, command, environment={"RAY_ADDRESS": ray})
 
 
 def test_gpt_learns_text_and_continues_prompt(ray: str, folder: Path) -> None:
@@ -45,22 +43,9 @@ def test_saved_config_trains_on_folder_and_names_guessed_encoding(ray: str, fold
     (folder / "texts").mkdir()
     (folder / "texts" / "a.txt").write_text(SENTENCE * 200, encoding="cp1252")
     assert train(folder, ray, "data.args.path=texts", "train.local_steps=2").returncode == 0
-    done = finish_in(folder, [*COMMAND, "train", "runs/gpt/config.yaml"], environment={"RAY_ADDRESS": ray})
+    done = finish_forked(folder, ["ray-gossip", "train", "runs/gpt/config.yaml"], environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done
     assert done.stdout.count(f"reading {folder}/texts/a.txt as cp1252, which is a guess") == 1
-
-
-def test_submit_uploads_gpt_and_text(folder: Path) -> None:
-    (folder / "input.txt").write_text(SENTENCE * 200, encoding="utf-8")
-    words = ["configs/gpt.yaml", "data.args.path=input.txt", "swarm.num_peers=2", "train.local_steps=20"]
-    with tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp", ignore_cleanup_errors=True) as short:  # for sockets
-        head = Head(Path(short))
-        try:
-            done = head.our_submit(*words, f"--run-dir={folder / 'run'}", folder=folder)
-        finally:
-            head.end()
-    assert done.returncode == 0, done
-    assert (folder / "run" / "model.pt").is_file()
 
 
 def test_run_with_relative_paths_resumes_from_another_folder(ray: str, folder: Path) -> None:
@@ -68,8 +53,8 @@ def test_run_with_relative_paths_resumes_from_another_folder(ray: str, folder: P
     words = ("data.args.path=input.txt", "train.local_steps=10", "checkpoint.every_steps=5", "checkpoint.place=saved")
     assert train(folder, ray, *words).returncode == 0
     assert "nothing to resume" in train(folder, ray, *words, "--resume").stdout
-    command = [*COMMAND, "train", "train.local_steps=20", "--resume", "--run-dir", "gpt"]
-    done = finish_in(folder / "runs", command, environment={"RAY_ADDRESS": ray})
+    command = ["ray-gossip", "train", "train.local_steps=20", "--resume", "--run-dir", "gpt"]
+    done = finish_forked(folder / "runs", command, environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done
     assert "resuming from checkpoint" in done.stdout
 
@@ -77,7 +62,7 @@ def test_run_with_relative_paths_resumes_from_another_folder(ray: str, folder: P
 def test_sweep_with_relative_text_resumes_from_another_folder(ray: str, folder: Path) -> None:
     (folder / "input.txt").write_text(SENTENCE * 200)
     words = ["configs/gpt.yaml", "data.args.path=in*.txt", "swarm.num_peers=1", "train.local_steps=5", "tune.seeds=1"]
-    command = [*COMMAND, "tune", "--resume", "--run-dir", str(folder / "sweep")]
+    command = ["ray-gossip", "tune", "--resume", "--run-dir", str(folder / "sweep")]
     for current, more in ((folder, [*words, "space.seed.grid=[0]"]), (folder / "configs", [])):
-        done = finish_in(current, [*command, *more], environment={"RAY_ADDRESS": ray})
+        done = finish_forked(current, [*command, *more], environment={"RAY_ADDRESS": ray})
         assert done.returncode == 0, done

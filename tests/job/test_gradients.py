@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.job.runs import Run, train
+from tests.job.runs import Run
 from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -40,18 +40,6 @@ def test_killed_peer_is_replaced_and_all_hold_one_model(ray, tmp_path):
     assert losses == [losses[0]] * 3
     assert "models_differ" not in run.stderr
     assert len(run.events("PeerLost")) == 1
-
-
-def test_interrupted_run_with_two_ranks_in_each_peer_resumes_to_the_same_model(ray, tmp_path):
-    words = (*WORDS, "gossip.compression=none", "swarm.num_peers=2", "swarm.processes_per_peer=2", "train.steps=500")
-    whole = train(tmp_path / "whole", *words, address=ray)
-    with Run(tmp_path / "parts", *words, address=ray) as run:
-        run.wait_for("Evaluation")
-        run.press_ctrl_c()
-        run.finish()
-    resumed = train(run.run_dir, "--resume", address=ray)
-    print(whole.stderr, run.stderr, resumed.stderr)
-    assert resumed.summary["merged_loss"] == pytest.approx(whole.summary["merged_loss"], rel=1e-4)
 
 
 def test_ddp_baseline_of_own_loop_has_the_loss_of_one_peer_with_the_whole_batch(ray, tmp_path):

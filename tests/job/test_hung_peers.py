@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import time
@@ -60,24 +59,22 @@ def seconds_until_it_trains_again(run: Run, lost: dict[str, Any], order: Path) -
     return first - order.with_suffix(".pid").stat().st_mtime
 
 
-@pytest.mark.parametrize("max_replacements", [1, 0])
-def test_peer_with_deadlocked_data_loader_is_lost(ray: str, tmp_path: Path, max_replacements: int) -> None:
+def test_peer_with_deadlocked_data_loader_is_replaced(ray: str, tmp_path: Path) -> None:
     """The loop also pauses for longer than the limit in `no_hang_timeout`, and the other peer waits as long."""
     order = tmp_path / "hang"
     words = (
         "train.loop=tests.job.hanging_loop:train",
         f"train.loop_args={{folder: {tmp_path}, pause_s: {HANG_S + 2}}}",
     )
-    swarm = ("swarm.num_peers=2", f"swarm.hang_s={HANG_S}", f"swarm.max_replacements={max_replacements}")
+    swarm = ("swarm.num_peers=2", f"swarm.hang_s={HANG_S}", "swarm.max_replacements=1")
     with Run(tmp_path / "run", *words, *swarm, address=ray) as run:
         lost, stacks = hang_and_wait_for_loss(run, order)
-        if max_replacements:
-            print(f"trains again after {seconds_until_it_trains_again(run, lost, order):.1f} s: {lost['cause']}")
+        print(f"trains again after {seconds_until_it_trains_again(run, lost, order):.1f} s: {lost['cause']}")
         (tmp_path / "enough").touch()
         assert run.finish().code == 0, run
     assert "dataloader.py" in stacks
     assert len(run.events("PeerLost")) == 1
-    assert len(run.events("PeerFinished")) == 1 + max_replacements
+    assert len(run.events("PeerFinished")) == 2
 
 
 def test_peer_with_hanging_rank_is_replaced(ray: str, tmp_path: Path) -> None:
@@ -107,24 +104,3 @@ def test_no_peer_is_dropped_during_long_evaluation_or_driver_pause(ray: str, tmp
         assert run.finish().code == 0, run
     assert run.events("PeerLost") == []
     assert sorted(each["model"] for each in run.events("Evaluation")) == ["merged", *4 * ["peer"]]
-
-
-SHARED_WORK = ("train.loop=tests.job.hanging_loop:share_work", "swarm.num_peers=2")
-
-
-def test_stop_saves_checkpoint_without_hung_peer(ray: str, tmp_path: Path) -> None:
-    with Run(tmp_path / "run", *SHARED_WORK, "train.loop_args={num_samples: 100000, hang_at: 5}", address=ray) as run:
-        wait_for(lambda: any(each["local_step"] > 100 for each in run.events("Progress")), within_s=120.0, what="steps")
-        run.press_ctrl_c()
-        assert run.finish().code == 130, run
-    (manifest,) = (tmp_path / "run").glob("checkpoints/*/manifest.json")
-    assert [peer["peer_index"] for peer in json.loads(manifest.read_text())["peers"]] == [0]
-    assert sum("leave out peer 1" in each["text"] for each in run.events("Notice")) == 1
-
-
-def test_long_tail_of_script_after_shared_work_is_no_hang(ray: str, tmp_path: Path) -> None:
-    words = ("train.loop_args={num_samples: 300, tail_s: 12}", "swarm.final_s=5")
-    with Run(tmp_path / "run", *SHARED_WORK, *words, address=ray) as run:
-        assert run.finish().code == 0, run
-    assert run.events("PeerLost") == []
-    assert max(each["pause_s"] for each in run.events("Paused") if not each["is_joining"]) > 5

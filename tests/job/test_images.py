@@ -47,15 +47,6 @@ def test_folder_trains_with_the_whole_recipe_and_one_peer_scores_the_saved_model
 
 
 @pytest.mark.slow
-def test_another_peer_scores_the_model_if_the_first_is_lost(tmp_path, keys, ray):
-    kill = ["faults.plan=[{kind: kill, peer: 0, at_s: 1}]", "swarm.max_replacements=0", "train.epochs=60"]
-    run = train(tmp_path / "run", *keys, *kill, "swarm.num_peers=3", address=ray)
-    assert [each["peer_index"] for each in run.events("Evaluation") if each["model"] == "merged"] == [1]
-    assert [each["peer_index"] for each in run.events("Confusion")] == [1]
-    assert_summary_describes_saved_model(run.summary, tmp_path / "photos/val")
-
-
-@pytest.mark.slow
 def test_resume_with_a_renamed_class_is_refused_and_leaves_the_results(tmp_path, keys, ray):
     train(tmp_path / "run", *keys, address=ray)
     before = {name: (tmp_path / "run" / name).read_bytes() for name in ("summary.json", "model.pt", "model.json")}

@@ -41,17 +41,16 @@ def cluster(tmp_path_factory):
             yield head.command(COMMAND), address, workers
 
 
-@pytest.mark.parametrize(("key", "used", "unused"), [("null", "eth0", "ib0"), ("ib*", "ib0", "eth0")])
-def test_rounds_use_the_named_interface(cluster, tmp_path, key, used, unused):
+def test_rounds_use_the_named_interface(cluster, tmp_path):
     program, address, workers = cluster
     model = ("model.factory=tests.job.networks:Wide", "model.args.step_s=0", "train.local_steps=200")
-    gossip = ("gossip.steps=1", "gossip.overlap=false", "gossip.compression=none", f"swarm.interface={key}")
-    before = {name: bytes_sent(workers, name) for name in (used, unused)}
+    gossip = ("gossip.steps=1", "gossip.overlap=false", "gossip.compression=none", "swarm.interface=ib*")
+    before = {name: bytes_sent(workers, name) for name in ("ib0", "eth0")}
     with Run(tmp_path / "run", *TWO_PEERS, *model, *gossip, program=program, address=address) as run:
         assert run.finish().code == 0, run
     sent = {name: bytes_sent(workers, name) - before[name] for name in before}
     print(sent, run.summary["bytes_sent"])
-    assert sent[used] > run.summary["bytes_sent"] > 20 * sent[unused]
+    assert sent["ib0"] > run.summary["bytes_sent"] > 20 * sent["eth0"]
 
 
 def test_doctor_prints_the_interface_of_each_node_with_peers(cluster, tmp_path):

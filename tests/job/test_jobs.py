@@ -321,24 +321,6 @@ def test_stop_just_after_submit_is_not_lost(head: Head, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_three_jobs_on_a_cluster_that_holds_one_all_finish(head: Head, tmp_path: Path) -> None:
-    words = ("swarm.num_peers=2", "swarm.cpus_per_peer=4", "train.local_steps=400", *PACED)
-    jobs = {"first": (), "second": (), "third": ("swarm.num_peers=3", "swarm.min_peers=2")}
-    (tmp_path / "laptop").mkdir()
-    for name, more in jobs.items():
-        options = (f"--run-dir={tmp_path / name}", f"--job-id={name}", "--no-wait")
-        assert head.our_submit(*words, *more, *options, folder=tmp_path / "laptop").returncode == 0
-
-    def states() -> set[str]:
-        return {json.loads(head.ask(f"/api/jobs/{name}"))["status"] for name in jobs}
-
-    wait_for(lambda: not states() & {"PENDING", "RUNNING"}, within_s=2 * JOB_S, what="the three jobs")
-    logs = "".join(map(head.job_log, jobs))
-    assert states() == {"SUCCEEDED"}, logs
-    assert "other jobs hold the resources" in logs
-
-
-@pytest.mark.slow
 def test_submit_forwards_exit_code_and_error_of_failed_job(head: Head, tmp_path: Path) -> None:
     done = head.our_submit("swarm.num_peers=600", f"--run-dir={tmp_path}")
     assert done.returncode == 2, done

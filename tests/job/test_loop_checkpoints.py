@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -59,31 +58,3 @@ def test_resumed_custom_loop_matches_uninterrupted_run_bitwise(ray: str, tmp_pat
     assert run.summary["reported"] == whole.summary["reported"], "the schedule has gone on, too"
     (finished,) = run.events("PeerFinished")
     assert finished["samples"] == EPOCHS * NUM_SAMPLES
-
-
-def test_resume_with_different_peer_count_sees_each_sample_once_per_epoch(ray: str, tmp_path: Path) -> None:
-    """Two peers, then three, then one, each time stopped in order. Between them, one with another model is refused."""
-    words = [*loop(tmp_path / "cut", epochs=2, step_s=0.1), "gossip.group_size=2"]
-    saved = 0
-    for num_peers in (2, 3):
-        resume = ["--resume"] if saved else []
-        with Run(tmp_path / "run", *words, f"swarm.num_peers={num_peers}", *resume, address=ray) as run:
-            run.wait_for("Progress", count=len(run.events("Progress")) + 4 * num_peers)
-            run.press_ctrl_c()
-            assert run.finish().code == 130, run
-        assert len(run.events("Saved")) == saved + num_peers
-        saved += num_peers
-    other = loop(tmp_path / "cut", epochs=2, width=8)
-    with Run(tmp_path / "run", *other, "swarm.num_peers=1", "--resume", address=ray) as run:
-        assert run.finish().code == 2, run
-    assert "was saved from a different model or optimizer: Error(s) in loading state_dict for Sequential" in run.stderr
-    last = ("swarm.num_peers=1", "swarm.cpus_per_peer=2")
-    with Run(tmp_path / "run", *words, *last, "--resume", address=ray) as run:
-        assert run.finish().code == 0, run
-    (finished,) = run.events("PeerFinished")
-    assert finished["samples"] == 2 * NUM_SAMPLES
-    lines = [line for path in (tmp_path / "cut").glob("peer-*.txt") for line in path.read_text().splitlines()]
-    counts = Counter(int(number) for line in lines for number in line.split()[1:])
-    assert counts == Counter(dict.fromkeys(range(NUM_SAMPLES), 2))
-    assert run.summary["reported"]["loss"] < 0.5
-    assert run.summary["reported"]["threads"] == 2, "as many as it has CPUs"

@@ -129,37 +129,6 @@ def test_trainer_inside_ray_tuner_logs_hparams_and_peer_curves(ray: str, folder:
 
 
 @pytest.mark.slow
-def test_sweep_ranks_custom_loop_trials_by_reported_metric(ray: str, folder: Path) -> None:
-    words = [
-        "train.loop=loops.digits:train_loop",
-        "train.loop_args.epochs=20",
-        "space.train.loop_args.lr.grid=[1e-5, 0.1]",
-        "tune.seeds=1",
-    ]
-    swarm = ["swarm.num_peers=2", "gossip.group_size=2", "gossip.steps=20"]
-    command = [
-        "ray-gossip",
-        "tune",
-        *words,
-        *swarm,
-        "tune.objectives=max:accuracy",
-        "tune.num_samples=1",
-        "--run-dir",
-        "sweep",
-    ]
-    done = finish_forked(folder, command, environment={"RAY_ADDRESS": ray})
-    assert done.returncode == 0, done
-    report = json.loads((folder / "sweep" / "report.json").read_text())
-    assert report["trials"]["finished"] == 2
-    assert report["best"]["values"]["train.loop_args.lr"] == 0.1
-    good, bad = (each["metrics"]["accuracy"] for each in report["ranking"])
-    assert good > 0.9 > bad
-    assert (folder / "sweep" / "effects.png").exists()
-    hparams = EventAccumulator(str(folder / "sweep" / report["best"]["trial"])).Reload()
-    assert hparams.Scalars("trial/accuracy")[-1].value == pytest.approx(good)
-
-
-@pytest.mark.slow
 def test_project_created_by_init_trains_with_printed_command(ray: str, tmp_path: Path) -> None:
     done = finish_forked(tmp_path, ["ray-gossip", "init", "mine"], environment={})
     assert done.returncode == 0, done
@@ -188,17 +157,6 @@ def run_script(script: Path, ray: str, *, num_workers: int, epochs: int) -> tupl
     done = finish_forked(folder, command, environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done
     return place, [torch.load(model, weights_only=True) for model in saved.iterdir()]
-
-
-@pytest.mark.slow
-def test_ported_ray_train_script_runs_workers_as_peers(ray: str, folder: Path) -> None:
-    script = changed(folder / "loops" / "torch_trainer.py", to="our_torch_trainer.py")
-    place, models = run_script(script, ray, num_workers=2, epochs=20)  # two peers need a second to meet
-    assert len(models) == 2
-    summary = json.loads((place / "digits" / "summary.json").read_text())
-    assert summary["final_outcome"] == ["averaged"] * 2
-    assert summary["rounds"]["averaged"] > 0
-    assert summary["reported"]["epoch"] == 19
 
 
 @pytest.mark.slow

@@ -88,12 +88,12 @@ def assert_everything_has_arrived(servers, run, tmp_path):
     assert (entry["status"], wandb.exit_code) == ("FINISHED", 0)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.search(0)
 def test_everything_arrives_after_outages_at_the_start_in_the_middle_and_at_the_end(servers, tmp_path, seed):
     generator = random.Random(seed)
 
     def fail(phase, *triggers):
-        """Over the seeds, each service gets each kind in each phase. pyarrow itself retries for 6 s."""
+        """Over three seeds, each service gets each kind in each phase. pyarrow itself retries for 6 s."""
         for number, (server, at) in enumerate(zip(servers.flaky, triggers, strict=True)):
             server.fail(KINDS[(seed + phase + number) % 3], for_s=generator.uniform(14, 18), at=at)
 

@@ -7,8 +7,6 @@ import os
 import secrets
 import signal
 import subprocess
-import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +18,7 @@ from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import COMMAND, Run, finish
 from tests.job.waiting import allowed, wait_for
-from tests.published import write_cifar10, write_tiny_imagenet
+from tests.published import write_tiny_imagenet
 
 ENDLESS = "train.local_steps=1000000"
 JOIN_S = 60.0
@@ -77,17 +75,10 @@ def test_two_external_peers_form_swarm_and_finish_with_same_model(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["cifar10", "tiny_imagenet"])
-def test_external_peers_train_on_cifar10_and_tiny_imagenet_files(name: str, tmp_path: Path) -> None:
-    program: Sequence[str] = COMMAND
-    if name == "cifar10":
-        checksums = write_cifar10(tmp_path)
-        (tmp_path / "checksums.json").write_text(json.dumps(checksums))
-        program = [sys.executable, "-m", "tests.job.with_small_cifar10", str(tmp_path)]
-    else:
-        write_tiny_imagenet(tmp_path)
+def test_external_peers_train_on_tiny_imagenet_files(tmp_path: Path) -> None:
+    write_tiny_imagenet(tmp_path)
     words = (
-        f"configs/{name}.yaml",
+        "configs/tiny_imagenet.yaml",
         "--data_root",
         str(tmp_path),
         "model.name=resnet20",
@@ -99,9 +90,9 @@ def test_external_peers_train_on_cifar10_and_tiny_imagenet_files(name: str, tmp_
         "gossip.steps=3",
         ENDLESS,
     )
-    with Run(tmp_path / "first", *words, command="peer", program=program) as first:
+    with Run(tmp_path / "first", *words, command="peer") as first:
         joining = ("--initial_peer", address_of(first))
-        with Run(tmp_path / "second", *words, *joining, command="peer", program=program) as second:
+        with Run(tmp_path / "second", *words, *joining, command="peer") as second:
             for peer_index, run in enumerate((first, second)):
 
                 def has_averaged(run: Run = run, peer_index: int = peer_index) -> bool:

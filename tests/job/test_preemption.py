@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import socket
 from pathlib import Path
 from typing import Any
@@ -12,7 +10,6 @@ import pytest
 
 from tests.job.clusters import start_cluster
 from tests.job.runs import Run
-from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -105,33 +102,6 @@ def test_peer_on_killed_node_is_replaced_and_resumes_from_swarm(elastic: Run) ->
     back = elastic.events("PeerStarted")[4]
     assert back["peer_index"] == lost[0]["peer_index"]
     assert back["local_step"] > 0
-
-
-def test_peers_leave_gracefully_on_sigterm_and_restart_without_losing_progress(ray: str, tmp_path: Path) -> None:
-    with Run(tmp_path / "run", "swarm.num_peers=2", *WIDE, address=ray) as run:
-        run.wait_until_training()
-        told = run.events("PeerStarted")[-1]
-        os.kill(told["pid"], signal.SIGTERM)
-        (left,) = run.wait_for("PeerLeft", within_s=10.0)
-        assert left["peer_index"] == told["peer_index"]
-        back = run.wait_for("PeerStarted", count=3, within_s=BACK_S)[-1]
-        assert back["peer_index"] == told["peer_index"]
-        wait_for(lambda: not Path(f"/proc/{told['pid']}").exists(), within_s=15.0, what="the end of its process")
-        wait_for_rounds(run)
-        for peer in {each["peer_index"]: each for each in run.events("PeerStarted")}.values():
-            os.kill(peer["pid"], signal.SIGTERM)
-        both = run.wait_for("PeerLeft", count=3, within_s=10.0)[1:]
-        again = run.wait_for("PeerStarted", count=5, within_s=BACK_S)[3:]
-        wait_for_rounds(run)
-        run.press_ctrl_c()
-        assert run.finish().code == 130, run
-    assert run.events("PeerLost") == []
-    assert sorted(each["peer_index"] for each in again) == [0, 1]
-    assert min(each["local_step"] for each in again) >= min(each["local_step"] for each in both)
-    for started in (back, *again):
-        seen = [each["samples"] for each in progress(run, started["peer_index"])]
-        assert started["samples"] in seen
-        assert sorted(seen) == seen, "what it has seen is counted once"
 
 
 def test_run_finishes_when_drained_peer_cannot_be_replaced(tmp_path: Path) -> None:

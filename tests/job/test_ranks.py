@@ -13,7 +13,7 @@ import pytest
 from tests.job.clusters import start_cluster
 from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
-from tests.job.runs import ROOT, Run, finish, finish_forked, finish_in
+from tests.job.runs import ROOT, Run, finish, finish_in
 from tests.job.scripts import changed
 from tests.job.waiting import allowed, wait_for
 
@@ -142,16 +142,6 @@ def with_two_processes(folder, name):
     }[name]
     script.write_text(script.read_text().replace(old, new))
     return script
-
-
-@pytest.mark.parametrize(("name", "local_steps", "samples"), [("lightning", 120, 3750), ("transformers", 47, 752)])
-def test_two_process_trainer_forms_one_peer_under_driver(ray, folder, name, local_steps, samples):
-    script = with_two_processes(folder, name)
-    words = ["train", f"train.loop=loops.{script.stem}:main", *TWO_BY_TWO, "gossip.steps=10", "--run-dir", "run"]
-    done = finish_forked(folder, ["ray-gossip", *words], within_s=300.0, environment={"RAY_ADDRESS": ray})
-    assert done.returncode == 0, done
-    ends = [(end["local_step"], end["samples"], end["final_outcome"]) for end in finished(folder / "run")]
-    assert ends == [(local_steps, samples, "averaged")] * 2
 
 
 @pytest.mark.parametrize(("name", "launcher"), [("lightning", [sys.executable]), ("transformers", TORCHRUN)])

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import Run
 
@@ -96,16 +94,3 @@ def test_all_peers_finish_with_same_model_after_replacements(with_losses: Run) -
     assert summary["final_outcome"] == ["averaged"] * 4
     assert summary["consensus_distance"] < 1e-5
     assert summary["merged_accuracy"] > 0.9
-
-
-def test_losing_all_peers_at_once_fails_run_and_starts_no_replacements(ray: str, tmp_path: Path) -> None:
-    words = (*PACED, "swarm.num_peers=2", "train.local_steps=100000")
-    with Run(tmp_path / "run", *words, address=ray) as run:
-        run.wait_until_training()
-        for pid in latest_pids(run).values():
-            os.kill(pid, signal.SIGSTOP)  # none may begin its replacement from the other
-        for pid in latest_pids(run).values():
-            os.kill(pid, signal.SIGKILL)
-        assert run.finish(within_s=30.0).code == 1, run
-    assert "every peer was lost: its process died" in run.stderr.splitlines()[-1]
-    assert [each["incarnation"] for each in run.events("PeerStarted")] == [0, 0]

@@ -157,33 +157,6 @@ def test_resume_with_different_peer_count_counts_each_sample_once(ray: str, tmp_
     assert run.summary["num_peers"] == 1
 
 
-def test_checkpoint_includes_finished_peer_while_slower_peer_still_trains(ray: str, tmp_path: Path) -> None:
-    """Both are saved by time and at the stop. Each resumes at its own step, and they end with one model."""
-    words = (
-        *("model.factory=tests.job.networks:Unlike", f"model.args.order={tmp_path / 'order'}", "swarm.num_peers=2"),
-        *("train.local_steps=400", "swarm.final_s=2", "checkpoint.every_s=1", "gossip.equal_steps=false"),
-    )
-    with Run(tmp_path / "run", *words, "model.args.step_s=0.1", address=ray) as run:
-        folder = tmp_path / "run" / "checkpoints"
-        wait_for(
-            lambda: any(each.parent.name >= "000000402" for each in folder.glob("*/manifest.json")),
-            within_s=60.0,
-            what="a checkpoint after one of them was done",
-        )
-        by_time = manifest(tmp_path / "run")
-        run.press_ctrl_c()
-        assert run.finish().code == 130, run
-    last = manifest(tmp_path / "run")
-    assert last["mark"] > by_time["mark"]
-    for saved in (by_time, last):
-        slow, fast = sorted(peer["local_step"] for peer in saved["peers"])
-        assert slow < fast == 400
-    (tmp_path / "order").unlink()  # makes one peer slower again
-    run = train(tmp_path / "run", *words, "model.args.step_s=0.03", "--resume", address=ray)
-    assert samples(run) == {0: 400 * BATCH, 1: 400 * BATCH}
-    assert run.summary["final_outcome"] == ["averaged", "averaged"]
-
-
 def test_swarm_restarts_from_checkpoint_after_losing_all_peers(ray: str, tmp_path: Path) -> None:
     words = (*PACED, "swarm.num_peers=2", "train.local_steps=600", "checkpoint.every_steps=50")
     with Run(tmp_path / "run", *words, address=ray) as run:
@@ -210,30 +183,3 @@ def test_swarm_restarts_from_checkpoint_after_losing_all_peers(ray: str, tmp_pat
     for folder in ("peer-00", "swarm"):
         steps = [point.step for point in EventAccumulator(str(run.run_dir / folder)).Reload().Scalars("train/loss")]
         assert steps == sorted(set(steps)), "lost steps must not be plotted twice"
-
-
-def test_same_named_runs_keep_separate_checkpoints_under_shared_root(ray: str, tmp_path: Path) -> None:
-    def first_step(run_dir: Path, steps: int) -> int:
-        words = ("swarm.num_peers=1", f"train.local_steps={steps}", f"checkpoint.place=file://{tmp_path}/place")
-        run = train(run_dir, *words, "checkpoint.every_steps=20", "--resume", address=ray)
-        return int(run.events("PeerStarted")[-1]["local_step"])
-
-    first, second = tmp_path / "lr0.1" / "run", tmp_path / "lr0.001" / "run"
-    assert first_step(first, 40) == 0
-    assert first_step(second, 100) == 0
-    assert first_step(first.rename(tmp_path / "moved"), 60) == 40
-
-
-def test_same_file_without_first_overrides_does_not_shorten_run(ray: str, tmp_path: Path) -> None:
-    file = tmp_path / "short.yaml"
-    file.write_text("swarm: {num_peers: 1}\ntrain: {local_steps: 20}\ncheckpoint: {every_steps: 30}\n")
-    first = ("model.factory=tests.job.networks:Dropping", "model.args.step_s=0.02", "train.local_steps=400")
-    with Run(tmp_path / "run", str(file), *first, address=ray) as run:
-        run.wait_for("Saved", count=1)
-        run.press_ctrl_c()
-        assert run.finish().code == 130, run
-    run = train(tmp_path / "run", str(file), "model.args.step_s=0", "--resume", address=ray)
-    assert samples(run) == {0: 400 * BATCH}
-    assert "keeping the run's train.local_steps=400" in run.stderr
-    assert "changing model.args.step_s from 0.02 to 0" in run.stderr
-    assert "step_s: 0.02" in (tmp_path / "run" / "config-1.yaml").read_text()

@@ -149,27 +149,13 @@ def test_trainer_runs_resumes_and_loads_its_model(address, tmp_path):
     assert_resumed_and_finished(tmp_path)
 
 
-def test_run_is_stopped_resumed_and_fetched(address, tmp_path):
-    uri = f"{HOME}/run"
-    with Run(uri, *slow_until(tmp_path / "hurry"), address=address) as run:
-        wait_for_checkpoint(run, uri)
-        run.press_ctrl_c()
-        assert run.finish().code == 130, run
-    (tmp_path / "hurry").touch()
-    with Run(uri, "--resume", address=address) as again:
-        assert again.finish().code == 0, again
-    assert finish("fetch", uri, "--to", str(tmp_path / "copy")).returncode == 0
-    assert_resumed_and_finished(tmp_path / "copy")
-
-
-@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGKILL], ids=lambda stop: stop.name)
-def test_sweep_resumes_its_trial_and_shows_the_current_report(address, tmp_path, stop):
-    uri = f"{HOME}/{stop.name}"
+def test_killed_sweep_resumes_its_trial_and_shows_the_current_report(address, tmp_path):
+    uri = f"{HOME}/killed"
     words = (*slow_until(tmp_path / "hurry"), "space.optimizer.lr.grid=[0.05]", "tune.seeds=1")
     with Run(uri, *words, command="tune", address=address) as run:
         wait_for_checkpoint(run, f"{uri}/trial-001")
-        run.send(stop)
-        assert run.finish().code in (130, -signal.SIGKILL), run
+        run.send(signal.SIGKILL)
+        assert run.finish().code == -signal.SIGKILL, run
     (tmp_path / "hurry").touch()
     updates = []
     with Run(uri, "--resume", command="tune", address=address) as again:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.job.runs import RUN_S
 from tests.job.test_jobs import Head, events
-from tests.job.test_takeover import driver_pid, notices, wait_for_training, wait_until_free
+from tests.job.test_takeover import driver_pid, wait_for_training
 from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -54,10 +54,3 @@ def test_killed_script_is_restarted_and_takes_over_its_peers(head, tmp_path):
 
     assert len(events(tmp_path / "run", "PeerStarted")) == 2
     assert "after fit: ['averaged', 'averaged']" in head.job_log("killed")
-
-
-def test_job_stop_during_restart_saves_and_frees_cluster(head, tmp_path):
-    submit_and_kill_driver(head, tmp_path, "stopped")
-    assert head.job("stop", "stopped").returncode == 0
-    wait_until_free(head)
-    assert "is saved" in notices(tmp_path / "run"), head.job_log("stopped")

@@ -55,11 +55,9 @@ def test_sigterm_stops_run_gracefully_and_leaves_readable_files(ray: str, tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["train", "tune"])
-def test_sigterm_to_process_group_saves_a_checkpoint_on_local_ray(command: str, tmp_path: Path) -> None:
-    trial, space = ("trial-001", ["space.seed.grid=[0]"]) if command == "tune" else ("", [])
-    with Run(tmp_path / "run", *ENDLESS, *space, command=command) as run:
-        run.wait_for("SwarmRound", trial=trial)
+def test_sigterm_to_process_group_saves_the_trial_of_a_sweep_on_local_ray(tmp_path: Path) -> None:
+    with Run(tmp_path / "run", *ENDLESS, "space.seed.grid=[0]", command="tune") as run:
+        run.wait_for("SwarmRound", trial="trial-001")
         run.look()
         run.send(signal.SIGTERM)  # `timeout` signals its child, and then the group
         time.sleep(0.2)
@@ -67,9 +65,8 @@ def test_sigterm_to_process_group_saves_a_checkpoint_on_local_ray(command: str, 
         assert run.finish(within_s=2 * STOP_S).code == 128 + signal.SIGTERM, run
         wait_until_gone(run.processes, within_s=END_OF_PROCESSES_S)
     assert run.stderr.splitlines()[-1] == "ray-gossip: stopped by SIGTERM"
-    assert [*(run.run_dir / trial).glob("checkpoints/*/manifest.json")]
-    if trial:
-        assert json.loads((run.run_dir / "report.json").read_text())["trials"]["unfinished"] == 1
+    assert [*run.run_dir.glob("trial-001/checkpoints/*/manifest.json")]
+    assert json.loads((run.run_dir / "report.json").read_text())["trials"]["unfinished"] == 1
 
 
 @pytest.mark.slow

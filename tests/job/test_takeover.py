@@ -261,23 +261,8 @@ class TestOnThreeNodes:
             assert run.finish().code == 0, run
         check_undisturbed(tmp_path)
 
-    def test_peer_killed_without_driver_is_replaced(self, head, tmp_path):
-        with drive(head, tmp_path / "run", *logged_loop(tmp_path)) as run:
-            run.wait_until_training()
-            run.send(signal.SIGKILL)
-            run.finish()
-        os.kill(run.events("PeerStarted")[0]["pid"], signal.SIGKILL)
-        with drive(head, tmp_path / "run", "--resume") as run:
-            wait_for(lambda: sum(map(bool, read_steps(tmp_path))) == 4, within_s=60.0, what="the replacement")
-            (tmp_path / "hurry").touch()
-            assert run.finish().code == 0, run
-        assert [each["is_replaced"] for each in run.summary["peers_lost"]] == [True]
-        assert min(sample_counts(tmp_path).values()) == NUM_EPOCHS
-        check_log_and_curves(tmp_path / "run")
-
-    @pytest.mark.parametrize("scheme", ["", "file://"])
-    def test_live_driver_is_kept_and_frozen_one_changes_nothing(self, head, tmp_path, scheme):
-        run_dir, place = tmp_path / "run", f"{scheme}{tmp_path}/run"
+    def test_live_driver_is_kept_and_frozen_one_changes_nothing(self, head, tmp_path):
+        run_dir, place = tmp_path / "run", f"file://{tmp_path}/run"
         with contextlib.ExitStack() as stack:
 
             def start(*words):

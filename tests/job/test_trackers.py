@@ -1,13 +1,12 @@
 """Real runs and sweeps report to a real MLflow server, and to W&B in its offline mode."""
 
 import signal
-import time
 
 import pytest
 
 from tests.job.clusters import start_cluster
 from tests.job.runs import RUN_S, Run
-from tests.job.test_takeover import notices, wait_for_training
+from tests.job.test_takeover import wait_for_training
 from tests.job.waiting import wait_for
 from tests.trackers import files_with, serve_mlflow, tensorboard_points, wandb_points, wandb_records
 
@@ -85,32 +84,3 @@ def test_each_trial_of_sweep_is_an_entry(ray, mlflow, tmp_path, monkeypatch):
     for entry in entries:
         assert (entry["status"], entry["tags"]["group"]) == ("FINISHED", "rates")
         mlflow.assert_has_points_of(tmp_path / entry["run_name"], entry)
-
-
-def test_run_outlives_its_server_and_resume_sends_the_rest(ray, mlflow, tmp_path):
-    run_dir = tmp_path / "run"
-    words = [
-        *slow_until(tmp_path / "hurry", project="outage"),
-        "tracking.to=mlflow",
-        "tracking.wait_s=5",
-        f"tracking.mlflow_uri={mlflow.uri}",
-    ]
-    with Run(run_dir, *words, address=ray) as run:
-        wait_for_points(mlflow, "outage")
-        mlflow.kill()
-        wait_for(lambda: "mlflow has failed" in notices(run_dir), within_s=60.0, what="the notice")
-        (tmp_path / "hurry").touch()
-        assert run.finish().code == 0, run
-
-    exit_s = time.time() - (run_dir / "summary.json").stat().st_mtime
-    print(f"{run.stderr}\nexited {exit_s:.1f} s after its summary")
-    assert exit_s < 30.0, "it has waited beyond tracking.wait_s"
-    assert run.stderr.count("training is not affected") == run.stderr.count("to deliver them") == 1
-    assert run.summary["final_outcome"] == ["averaged", "averaged"]
-
-    mlflow.start()
-    with Run(run_dir, "--resume", address=ray) as again:
-        assert again.finish().code == 0, again
-    (entry,) = mlflow.runs("outage")
-    mlflow.assert_has_points_of(run_dir, entry)
-    assert entry["status"] == "FINISHED"

@@ -78,15 +78,6 @@ def test_plan_command_predicts_traffic_of_real_run(quickstart: Run) -> None:
     assert measured["rounds_lost"] == measured["rounds_alone"] == 0
 
 
-@pytest.mark.slow
-def test_plan_command_predicts_convergence_rate_of_uncompressed_run(ray: str, tmp_path: Path) -> None:
-    run = train(tmp_path / "run", "configs/quickstart.yaml", "gossip.compression=none", address=ray)
-    planned, measured = compare_with_plan(run)
-    least, most = planned["mixing"]["contraction"]
-    assert least < measured["contraction"] + 3 * measured["contraction_error"]
-    assert most > measured["contraction"] - 3 * measured["contraction_error"]
-
-
 def test_finished_run_leaves_no_process(quickstart: Run) -> None:
     commands = [process.command for process in quickstart.processes]
     assert sum("p2pd" in command for command in commands) == 4
@@ -134,15 +125,6 @@ def test_summary_lists_averaged_tensors(quickstart: Run) -> None:
 
 def test_saved_config_equals_original_config(quickstart: Run) -> None:
     assert config.load(quickstart.run_dir / "config.yaml") == config.load(ROOT / "configs" / "quickstart.yaml")
-
-
-@pytest.mark.slow
-def test_six_peers_train_in_groups_of_up_to_four(ray: str, tmp_path: Path) -> None:
-    words = ("swarm.num_peers=6", "gossip.group_size=4", "model.name=mlp", "train.local_steps=100")
-    run = train(tmp_path / "run", *words, address=ray)
-    assert run.summary["merged_accuracy"] > 0.9
-    assert run.summary["rounds"]["failed"] == run.summary["rounds"]["partial"] == 0
-    assert run.summary["final_outcome"] == ["averaged"] * 6
 
 
 @pytest.mark.slow

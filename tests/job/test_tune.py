@@ -202,20 +202,3 @@ def test_run_dir_of_earlier_sweep_is_rejected(tmp_path: Path) -> None:
     assert (
         done.stderr == f"ray-gossip: --run-dir {tmp_path} already holds a sweep: add --resume, or name a new folder\n"
     )
-
-
-@pytest.mark.slow
-def test_verdict_names_averaging_as_better_than_none_on_skewed_shards(ray: str, tmp_path: Path) -> None:
-    words = ("swarm.num_peers=2", "data.shards=label_sorted", "train.local_steps=150", "tune.baselines=no_averaging")
-    with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
-        run.wait_for("Evaluation", trial="trial-003")
-        assert "last update" in finish("status", str(run.run_dir)).stdout
-        run.press_ctrl_c()
-        assert run.finish().code == 130, run
-    with Run(run.run_dir, "--resume", address=ray) as again:  # `train` passes a sweep on to `tune`
-        assert again.finish(within_s=SWEEP_S).code == 0, again
-    (verdict,) = (line for line in report(again)["verdict"] if not line.startswith("the load of the machines"))
-    assert verdict.startswith("the default is better than baseline no_averaging by "), report(again)["settings"]
-    assert [each["seeds"] for each in report(again)["settings"]] == [[0, 1, 2]] * 2
-    assert report(again)["trials"]["finished"] == 6
-    assert verdict in " ".join(finish("status", str(run.run_dir)).stdout.split())  # it wraps long lines

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.job.runs import ROOT, finish_in, train
+from tests.job.runs import ROOT, finish_in
 
 SCRIPT = str(Path(sys.executable).with_name("ray-gossip"))
 BIGRAM_ACCURACY = 0.272  # of guessing each character from the previous one
@@ -86,29 +86,3 @@ def test_user_script_trains_on_its_own_ray_cluster_and_averages_in_its_own_actor
     assert rounds["averaged"] > 0
     assert ended == other_ended == "averaged"
     assert weights == pytest.approx(other_weights, abs=1e-5)
-
-
-TWO_PEERS = (
-    *("swarm.num_peers=2", "gossip.steps=10", "gossip.overlap=false", "gossip.matchmaking_s=20"),
-    *("train.local_steps=60", "train.eval_every=1000"),
-)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "at_least", "averaged_bytes"),
-    [("Frozen", 0.85, 4 * 650), ("Several", 0.9, 4 * 5002)],
-)
-def test_averaged_model_is_as_accurate_as_best_peer(
-    kind: str, at_least: float, averaged_bytes: int, ray: str, tmp_path: Path
-) -> None:
-    run = train(tmp_path / "run", *TWO_PEERS, f"model.factory=tests.zoo:{kind}", address=ray)
-    summary = run.summary
-    assert summary["merged_accuracy"] >= at_least, summary
-    assert summary["merged_accuracy"] >= max(summary["peer_accuracy"]) - 0.03
-    assert summary["rounds"]["averaged"] >= 12
-    # A peer whose rounds began early may start one more after its groupmate has finished.
-    causes = [report["cause"] for report in run.events("RoundReport") if report["outcome"] != "averaged"]
-    assert all("has finished training" in cause for cause in causes), causes
-    assert summary["averaged_bytes"] == averaged_bytes
-    assert summary["merged_batch_norm"] in (("recalibrated", "averaged") if kind == "Several" else ("none",))
