@@ -133,8 +133,7 @@ def test_joining_peer_downloads_the_model_once_and_harms_nobody(tmp_path, build)
 
 
 @pytest.mark.slow
-@each_layout
-@pytest.mark.parametrize(("frozen_s", "num_models"), [(3.5, 0), (20, 1)])
+@pytest.mark.parametrize(("frozen_s", "num_models", "build"), [(3.5, 0, WalkingPeer), (20, 1, LowRankPeer)])
 def test_thawed_peer_fetches_its_missed_answers_unless_the_model_is_smaller(tmp_path, frozen_s, num_models, build):
     with start_swarm(SETTINGS, SIZE, build=build) as (*others, frozen):
         train_together(others, frozen, tmp_path / "warm")

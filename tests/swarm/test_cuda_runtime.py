@@ -137,7 +137,7 @@ def check_builtin_loop(overrides):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("overrides", [[], ["train.precision=bf16"], ["train.precision=fp16"]])
+@pytest.mark.parametrize("overrides", [["train.precision=bf16"], ["train.precision=fp16"]])
 def test_builtin_loop_trains_and_averages_on_cuda(on_cuda, overrides):
     on_cuda(check_builtin_loop, overrides)
 

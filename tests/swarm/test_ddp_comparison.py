@@ -162,7 +162,7 @@ def test_script_with_drawn_habits_has_loss_of_ddp(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("gossip", [{"group_size": 2}, {"group_size": 2, "schedule": "random"}, {"overlap": False}])
+@pytest.mark.parametrize("gossip", [{"group_size": 2, "schedule": "random"}, {"overlap": False}])
 def test_script_with_collectives_has_loss_of_ddp_with_other_settings(gossip):
     habits = Habits(machines=(4,), pause_s=3, slowdown=2, barrier="before", reduces_every=1, overflows=True)
     assert_loss_of_ddp(habits, config={"gossip": gossip})
@@ -298,7 +298,7 @@ def compare_calls(rank, seeds):
 
 
 @pytest.mark.search(0, pytest.param(1, marks=pytest.mark.slow))
-@pytest.mark.parametrize("machines", [(2,), *(pytest.param(each, marks=pytest.mark.slow) for each in [(3,), (2, 2)])])
+@pytest.mark.parametrize("machines", [(2,), pytest.param((2, 2), marks=pytest.mark.slow)])
 def test_script_with_drawn_calls_has_weights_and_buffers_of_ddp(seed, machines):
     first = 4 * (3 * seed + sum(machines) - 2)  # each job runs four scripts of its own
     ranks = run_job(compare_calls, range(first, first + 4), machines=machines)

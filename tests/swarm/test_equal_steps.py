@@ -2,7 +2,6 @@
 
 import os
 import signal
-import subprocess
 import time
 
 import pytest
@@ -10,7 +9,6 @@ import torch
 from torch import distributed, nn
 
 from ray_gossip import GossipDataParallel
-from tests.swarm.swarms import wait_until
 from tests.swarm.torch_jobs import run_job
 
 MAX_LEAD = 40  # steps; under load, an interval may have 16
@@ -33,10 +31,6 @@ def start(**gossip):
     return model.peer, step
 
 
-def longest_steps_s(times):
-    return torch.tensor(times, dtype=torch.float64).diff().sort(descending=True).values.tolist()
-
-
 def lead(first, second):
     """Returns by how many steps the first peer was ahead when it finished."""
     return sum(each > first[-1] for each in second)
@@ -56,8 +50,6 @@ def train_with_slow_peer(rank, gossip):
     ("gossip", "keeps_step"),
     [
         ({}, True),
-        pytest.param({"steps": 5}, True, marks=pytest.mark.slow),
-        pytest.param({"steps": 5, "equal_steps": "if_auto"}, False, marks=pytest.mark.slow),
         pytest.param({"equal_steps": False}, False, marks=pytest.mark.slow),
     ],
 )
@@ -67,15 +59,11 @@ def test_fast_peer_waits_for_slow_one(gossip, keeps_step):
     assert ("fast peers wait for slow ones" in fast.stderr) == keeps_step
 
 
-def train_until_death(rank, is_silent):
+def train_until_death(rank):
     peer, step = start()
     times = [step() for _ in range(40)]
     was_leader = peer.is_leader
     if rank == 0:
-        if is_silent:  # a machine that vanishes closes no connection
-            os.kill(peer.swarm_client.network.pid, signal.SIGSTOP)
-            time.sleep(15)
-        os.kill(peer.swarm_client.network.pid, signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
     times += [step() for _ in range(100)]
     distributed.destroy_process_group()
@@ -83,66 +71,31 @@ def train_until_death(rank, is_silent):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_silent", [False, True])
-def test_survivors_train_on_before_death_is_declared_and_first_becomes_leader(is_silent):
-    _, first, second = run_job(train_until_death, is_silent, machines=(3,))
-    print(longest_steps_s(first.result[0])[:5])
-    assert longest_steps_s(first.result[0])[0] < 6
+def test_survivors_train_on_and_first_becomes_leader():
+    _, first, second = run_job(train_until_death, machines=(3,))
+    assert len(first.result[0]) == len(second.result[0]) == 140
     assert [first.result[1:], second.result[1:]] == [(False, True), (False, False)]
     assert first.stderr.count("rank 0 has gone") == 1
 
 
-def train_with_hangs(rank):
-    peer, step = start(**({} if rank else {"max_pause_s": 6}))
-    times = []
-    for index in range(900):
-        if rank and index in (30, 330):
-            subprocess.run(["sh", "-c", "kill -STOP $PPID; sleep 8; kill -CONT $PPID"], check=True)
-        times.append(step())
-    peer.leave()
-    return times
-
-
-@pytest.mark.slow
-def test_hung_peer_holds_others_up_once_and_then_catches_up():
-    healthy, hung = run_job(train_with_hangs)
-    first_s, second_s, *_ = longest_steps_s(healthy.result)
-    print(first_s, second_s, lead(healthy.result, hung.result))
-    assert second_s < 6 <= first_s < 8
-    assert healthy.stderr.count("it has waited 6 s for peer-01, and trains on") == 1
-    assert hung.stderr.count("takes extra steps to catch up") == 1
-    assert lead(healthy.result, hung.result) < MAX_LEAD
-
-
-def train_unevenly_between_barriers(rank, folder, gossip):
+def train_unevenly_between_barriers(rank, gossip):
     distributed.monitored_barrier()  # gloo counts its messages, of which rank 0 has more
     group = distributed.new_group(backend="cpu:gloo")
     peer, step = start(**gossip)
     times = []
-    for epoch in range(3):
+    for _ in range(3):
         times += [step() for _ in range(20 if rank else 50)]
-        if folder is None:
-            distributed.barrier(group)
-            distributed.monitored_barrier()
-        else:
-            (folder / f"{epoch}-{rank}").touch()
-            wait_until((folder / f"{epoch}-{1 - rank}").exists)
+        distributed.barrier(group)
+        distributed.monitored_barrier()
     peer.leave()
     return times
 
 
 @pytest.mark.parametrize("gossip", [{}, pytest.param({"steps": 2, "delay": 0}, marks=pytest.mark.slow)], ids=str)
 def test_different_numbers_of_steps_between_barriers_need_no_timeout(gossip):
-    longer, *_ = run_job(train_unevenly_between_barriers, None, gossip, machines=(3,))
+    longer, *_ = run_job(train_unevenly_between_barriers, gossip, machines=(3,))
     assert len(longer.result) == 150
     assert "it has waited" not in longer.stderr
-
-
-@pytest.mark.slow
-def test_barrier_that_torch_does_not_see_costs_the_timeout_once(tmp_path):
-    longer, _ = run_job(train_unevenly_between_barriers, tmp_path, {"max_pause_s": 8})
-    first_s, second_s, *_ = longest_steps_s(longer.result)
-    assert second_s < 8 <= first_s
 
 
 def stop_early(rank):

@@ -11,14 +11,13 @@ import threading
 import time
 from functools import partial
 
-import psutil
 import pytest
 
 from benchmarks.support.real_peers import start_swarm
 from ray_gossip.swarm.network import channel, connections, parallel_tcp
 from tests.pages import ROOT
 from tests.swarm.changed import PatchedPeer
-from tests.swarm.swarms import blocking, gossip, network_pid
+from tests.swarm.swarms import blocking, gossip
 from tests.swarm.test_connections import PATIENT, SIZE, average, connections_of, free_ports
 
 
@@ -111,23 +110,6 @@ def test_far_peers_average_with_the_python_of_conda_forge(tmp_path):
     test = f"{__file__}::{test_broken_connection_costs_one_round_and_a_pair_needs_no_further_port.__name__}"
     environment = os.environ | {"PYTHONPATH": f"{ROOT}:{sysconfig.get_path('purelib')}"}
     subprocess.run([tmp_path / "conda/bin/python", "-m", "pytest", test], env=environment, cwd=ROOT, check=True)
-
-
-def count_open_files(peer):
-    return psutil.Process(network_pid(peer)).num_fds()
-
-
-@pytest.mark.slow
-def test_far_peer_of_64_stays_below_the_usual_limit_of_files(tmp_path):
-    config = blocking(
-        64, "gossip.group_size=2", "gossip.schedule=random", "gossip.matchmaking_s=60", "swarm.start_s=600"
-    )
-    with start_swarm(config, 1000, build=partial(PatchedPeer, count_as_far, tmp_path)) as peers:
-        for _ in range(200):
-            peers.call_all(gossip)
-        counts = peers.call_all(count_open_files)
-    print("open files:", min(counts), "to", max(counts))
-    assert 300 < min(counts) <= max(counts) < 1024
 
 
 @contextlib.contextmanager

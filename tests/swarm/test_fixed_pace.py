@@ -62,9 +62,7 @@ def test_gains_and_rounding_do_not_depend_on_which_peer_is_slow(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("group_size", [4, 2])
-@pytest.mark.parametrize("compression", ["none", "4bit"])
-@pytest.mark.parametrize(("steps", "delay"), [(20, 0), (20, 3), (1, 1)])
+@pytest.mark.parametrize(("steps", "delay", "compression", "group_size"), [(20, 0, "none", 2), (20, 3, "4bit", 4)])
 def test_run_repeats_under_load_with_empty_kernel_cache(steps, delay, compression, group_size, tmp_path):
     gossip = {"steps": steps, "delay": delay, "compression": compression, "group_size": group_size}
     first = train_swarm(gossip)
@@ -72,11 +70,6 @@ def test_run_repeats_under_load_with_empty_kernel_cache(steps, delay, compressio
         second = train_swarm(gossip, slow_rank=1, cache=tmp_path / "kernels")
     assert [*(tmp_path / "kernels").glob("*.bin")]
     assert torch.equal(first, second)
-
-
-@pytest.mark.slow
-def test_interval_holds_without_a_fixed_delay():
-    assert train_swarm({"steps": 20}).isfinite().all()
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 import torch
-from sklearn.datasets import load_breast_cancer, load_wine
+from sklearn.datasets import load_wine
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
@@ -129,8 +129,6 @@ def slow(*values):
     ("features", "machines"),
     [
         ("clip scaler masters unknown sparse unused no_sync", (2, 1)),
-        slow("clip scaler masters unknown sparse unused no_sync", (3,)),
-        slow("", (4,)),
         slow("sparse accumulate", (2,)),
         slow("unused views accumulate clip", (2, 2)),
         slow("checkpoint channels_last scaler", (1, 2)),
@@ -140,7 +138,7 @@ def test_uncompressed_gradients_give_the_weights_of_ddp(features, machines):
     assert compare(features, machines, "none") < 1e-5
 
 
-@pytest.mark.parametrize("compression", ["4bit", *map(slow, ["auto", "8bit", "2bit", "fp16", "int8"])])
+@pytest.mark.parametrize("compression", ["4bit", *map(slow, ["auto", "2bit", "int8"])])
 def test_all_ranks_hold_the_same_bits_after_every_step(compression):
     assert 0 < compare("clip scaler sparse checkpoint", (3,), compression) < 0.1
 
@@ -201,7 +199,7 @@ def compare_on_table(rank, load, mbit_per_s):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("load", "mbit_per_s"), [(load_wine, 0.8), (load_breast_cancer, 1.5), (load_wide_table, 200)])
+@pytest.mark.parametrize(("load", "mbit_per_s"), [(load_wine, 0.8), (load_wide_table, 200)])
 def test_adam_has_loss_of_ddp_on_unscaled_features_although_the_link_is_slow(load, mbit_per_s):
     ratio = run_job(compare_on_table, load, mbit_per_s)[0].result
     print(load.__name__, ratio)

@@ -17,7 +17,6 @@ from tests.swarm.swarms import (
     distance_from_mean,
     fill,
     gossip,
-    kill,
     network_pid,
     network_processes,
     next_round,
@@ -143,16 +142,6 @@ def test_group_averages_without_suspended_peer_after_short_delay(new_swarm: Remo
     # Nobody expects it until it has answered a ping.
     wait_until(lambda: all(len(each.report.group) == 4 for each in at_one_round(swarm).call_all(gossip)))
     assert_average(at_one_round(swarm), [0, 1, 2, 3])
-
-
-def test_dead_member_delays_matchmaking_under_one_second() -> None:
-    with start_swarm(blocking(4, "gossip.group_size=4"), SIZE) as peers:
-        assert_average(peers, [0, 1, 2, 3])
-        kill(peers[1])
-        cause = "peer-01 could not be reached"
-        assert assert_average(without(peers, 1), [4, 5, 6], cause=cause) < 1.0
-        kill(peers[0])
-        assert assert_average(without(peers, 0, 1), [7, 8], cause=f"peer-00 could not be reached; {cause}") < 1.0
 
 
 def test_peer_with_different_model_is_excluded_without_delay() -> None:

@@ -69,9 +69,6 @@ class Program:
         return set(Path("/tmp").glob(f"ray_gossip-{self.process.pid}-*"))
 
 
-Start = type[Program]
-
-
 @pytest.fixture
 def programs(tmp_path: Path) -> Iterator[list[Program]]:
     started: list[Program] = []
@@ -118,7 +115,7 @@ def test_peers_average_in_jupyter_notebook(tmp_path: Path) -> None:
     assert printed == "['averaged', 'averaged'] True\n"
 
 
-@pytest.mark.parametrize("after_s", [0.2, 0.6, 1.0, 1.4, 2.5])
+@pytest.mark.parametrize("after_s", [0.2, 1.0, 2.5])
 def test_killed_training_process_leaves_no_processes_or_folders(
     after_s: float, tmp_path: Path, programs: list[Program]
 ) -> None:

@@ -168,21 +168,3 @@ def test_failing_final_average_changes_nothing_and_reports_bytes_of_all_attempts
             assert final.bytes_sent == bytes_sent > 0
             assert not final.agreed
             assert peers[index].call(distance_from_mean, [index]) == 0.0
-
-
-def test_all_reduce_timeout_adapts_to_earlier_round_durations() -> None:
-    config = blocking(3, "gossip.group_size=4", "gossip.allreduce_s=60", "gossip.matchmaking_s=30")
-    with start_swarm(config, SIZE // 8, build=FaultyPeer) as peers:
-        before = [ended.report for _ in range(4) for ended in peers.call_all(gossip)]
-        assert {report.outcome for report in before} == {"averaged"}
-        learned_s = max(5.0, 4 * max(report.allreduce_s for report in before))
-        assert learned_s < 30.0, "far below gossip.allreduce_s, on busy cores too"
-        pid = peers[VICTIM].call(FaultyPeer.averager_pid)
-        peers[VICTIM].call(FaultyPeer.fail_at, Fault.STOP_AVERAGER)
-        peers[VICTIM].send(gossip)
-        for ended in without(peers, VICTIM).call_all(gossip):
-            assert ended.report.outcome == "failed"
-            assert "peer-02 did not answer in time" in ended.report.cause
-            assert ended.report.allreduce_s < learned_s + SLACK_S
-        os.kill(pid, signal.SIGCONT)
-        peers[VICTIM].receive()

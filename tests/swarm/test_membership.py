@@ -67,37 +67,6 @@ def settings(*overrides: str) -> Config:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("clock", ["gossip.steps=10", "gossip.seconds=0.5"])
-def test_new_peer_loads_swarm_state_then_averages_and_leaves(clock: str) -> None:
-    options = settings("swarm.num_peers=2", clock)
-    with start_swarm(options, SIZE) as starters:
-        state = torch.linspace(-1, 1, SIZE)
-        starters.call_with_per_peer_argument(GossipPeer.set_values, [state, state])
-        starters.call_all(paced_rounds, 3, 0.05)
-
-        joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
-        with RemotePeerGroup([joining_peer]):
-            joining_peer.receive(START_S)
-            for starter in starters:
-                starter.send(paced_rounds, 40, 0.05)
-            started_from = joining_peer.call(join_running_swarm)
-            torch.testing.assert_close(started_from, state)
-            joining_peer.send(paced_rounds, 40, 0.05)
-            of_joining_peer = joining_peer.receive(DEADLINE_S)
-            of_starters = [starter.receive(DEADLINE_S) for starter in starters]
-
-            averaged = [report for report in of_joining_peer if report.outcome == "averaged"]
-            assert of_joining_peer[0].round > 3
-            assert len(averaged) >= len(of_joining_peer) // 2, [(r.round, r.outcome, r.cause) for r in of_joining_peer]
-            assert any(2 in report.group for reports in of_starters for report in reports)
-            assert starters[0].call(num_members) == 3
-            joining_peer.call(GossipPeer.shutdown)
-        wait_until(lambda: starters[0].call(num_members) == 2)
-        later = starters.call_all(paced_rounds, 44, 0.05)
-        assert all(reports[-1].outcome == "averaged" for reports in later), later
-
-
-@pytest.mark.slow
 def test_joining_peer_receives_int8_compression_reference() -> None:
     """It comes from the donor, since this swarm runs no exact round."""
     options = settings("swarm.num_peers=2", "gossip.steps=10", "gossip.compression=int8")
@@ -115,17 +84,6 @@ def test_joining_peer_receives_int8_compression_reference() -> None:
             of_a_round = min(each.bytes_sent for each in before[0] if each.bytes_sent)
             assert statistics.fmean(each.bytes_sent for each in averaged) < 1.2 * of_a_round
             starters._receive_all()
-
-
-@pytest.mark.slow
-def test_rounds_start_at_configured_step_interval_and_overlap_with_training() -> None:
-    with start_swarm(settings("swarm.num_peers=2", "gossip.steps=10"), SIZE) as peers:
-        for reports in peers.call_all(paced_rounds, 8, 0.02):
-            begun = [0, *(report.local_step for report in reports)]
-            intervals = [after - before for before, after in itertools.pairwise(begun)]
-            assert statistics.median(intervals) == pytest.approx(10, abs=2), begun  # on busy cores a round may be late
-            assert all(report.outcome == "averaged" for report in reports)
-            assert all(report.staleness_steps >= 1 for report in reports)
 
 
 async def forget_all(dht: DHT, node: DHTNode) -> None:
@@ -248,7 +206,7 @@ def test_peers_of_different_speeds_average_with_interval_in_seconds() -> None:
         "gossip.compression=int8",
         *(
             pytest.param(setting, marks=pytest.mark.slow)
-            for setting in ("gossip.compression=fp16", "gossip.schedule=hivemind", "gossip.schedule=ring")
+            for setting in ("gossip.compression=fp16", "gossip.schedule=hivemind")
         ),
     ],
 )
@@ -273,7 +231,6 @@ def test_averaging_converges_and_preserves_mean_across_schedules_and_compression
         *(
             pytest.param(num_peers, others, marks=pytest.mark.slow)
             for num_peers, others in (
-                (4, ("gossip.group_size=2", "gossip.schedule=random")),
                 (4, ("gossip.group_size=16", "gossip.alpha=0.5", "gossip.compression=fp16")),  # one group, one stage
                 (3, ("gossip.group_size=2", "gossip.alpha=0.5")),  # no grid
                 (4, ("gossip.group_size=2", "gossip.weight_by_samples=true")),

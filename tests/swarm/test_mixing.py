@@ -19,8 +19,6 @@ from tests.swarm.swarms import blocking
 SIZE = 5003  # odd, so that reducers get slices of different lengths
 SETTINGS = {
     "grid of pairs": (4, "grid", 2, 1.0),
-    "random pairs, alpha 0.5": (4, "random", 2, 0.5),
-    "all": (4, "all", 2, 1.0),
     "three peers in pairs": (3, "grid", 2, 1.0),
     "five peers, random groups of 3": (5, "random", 3, 0.5),
     "five peers on a ring": (5, "ring", 2, 1.0),

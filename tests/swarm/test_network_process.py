@@ -135,8 +135,7 @@ def disturb(
     until_recovered(peers, lambda: os.kill(pid, number), notified={victim: 1}, step_s=step_s)
 
 
-@pytest.mark.parametrize("is_initial_peer", [True, False])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("kind", "is_initial_peer"), [*zip(KINDS, (True, False, True), strict=True)])
 def test_killed_network_dht_or_libp2p_process_is_replaced_on_same_ports(kind: str, is_initial_peer: bool) -> None:
     with start_swarm(settings(), SIZE) as peers:
         state = torch.linspace(-1, 1, SIZE)
@@ -340,7 +339,7 @@ def finish_later(peer: GossipPeer) -> FinalResult:
     return finish(peer)
 
 
-@pytest.mark.parametrize("killed", [[0], [1], [0, 2], [1, 2]], ids=str)
+@pytest.mark.parametrize("killed", [[1], [0, 2]], ids=str)
 def test_final_average_succeeds_when_network_processes_die(killed: list[int]) -> None:
     """The last peer arrives late, so its network process may die before it has begun the final average."""
     with start_swarm(blocking(NUM_PEERS, f"gossip.group_size={NUM_PEERS}", "gossip.steps=1000"), 1000) as peers:

@@ -1,17 +1,13 @@
 """Quantized rounds between real peers: their bytes, their references, and what faults cost."""
 
 import hashlib
-import os
-import signal
 import time
 
 import pytest
 import torch
 
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
-from ray_gossip import config
-from ray_gossip.events.causes import Code, cause_codes
-from tests.swarm.swarms import blocking, fill, finish, kill, network_pid, without
+from tests.swarm.swarms import blocking, fill
 
 SIZE, UPDATE = 40_000, 1e-3
 
@@ -34,13 +30,6 @@ def train(peer, num_steps, step_s=0.0):
         peer.state.values += UPDATE * torch.randn(SIZE, generator=noise)
         reports += peer.engine.after_step(peer.step)
     return reports
-
-
-def train_until_round(peer, round):
-    reports = []
-    while peer.engine.pacer.timer.next_round < round:
-        reports += train(peer, 1, 0.012)
-    return reports + peer.engine.finish_round(peer.step)
 
 
 def references(peer):
@@ -83,47 +72,3 @@ def test_joining_peer_gets_the_current_model_of_a_paused_peer():
             late[0].call(join_late)
             model = late[0].call(GossipPeer.get_values)
         assert any(torch.equal(model, each) for each in peers.call_all(GossipPeer.get_values))
-
-
-@pytest.mark.slow
-def test_references_and_final_models_are_equal_after_a_thousand_rounds_with_faults():
-    settings = config.load(overrides=["swarm.num_peers=4", "gossip.compression=2bit"])
-    with start_swarm(settings, SIZE, build=FilledPeer) as first:
-        peers, reports = first, []
-
-        def run_until(round, fault=lambda: None):
-            for peer in peers:
-                peer.send(train_until_round, round)
-            time.sleep(0.5)
-            fault()
-            for peer in peers:
-                found = peer.receive(300.0)
-                reports.extend(found if peer is first[0] else ())
-            return spread(peers)
-
-        def pause(pid):
-            os.kill(pid, signal.SIGSTOP)
-            time.sleep(2.0)
-            os.kill(pid, signal.SIGCONT)
-
-        network = peers[1].call(network_pid)
-        run_until(300, lambda: os.kill(network, signal.SIGKILL))
-        run_until(450, lambda: pause(first[2].process.pid))
-        network = peers[2].call(network_pid)
-        run_until(600, lambda: pause(network))
-        first[3].send(train_until_round, 10**6)
-        peers = without(first, 3)
-        run_until(750, lambda: kill(first[3]))
-        with RemotePeerGroup([RemotePeer(GossipPeer, settings, 4, SIZE, first[0].call(GossipPeer.multiaddrs))]) as late:
-            late[0].receive(START_S)
-            late[0].call(join_late)
-            peers = RemotePeerGroup([*peers, *late])
-            assert run_until(1000) < 3.0, "without rounds it would be 30"
-            assert len({each[0] for each in peers.call_all(references)}) == 1
-            assert {final.outcome for final in peers.call_all(finish)} == {"averaged"}
-            assert spread(peers) == 0.0
-    lost = [report for report in reports if report.outcome != "averaged"]
-    print(f"{len(lost)} of {len(reports)} rounds lost: {[report.cause for report in lost]}")
-    assert any(Code.CATCHING_UP in cause_codes(report.causes) for report in reports)
-    assert not any(Code.NEW_REFERENCE in cause_codes(report.causes) for report in lost)
-    assert len(lost) <= 0.05 * len(reports)

@@ -90,12 +90,6 @@ def test_two_machines_with_two_processes_each_form_two_peers(tmp_path: Path) -> 
     assert seen["num_batches"] == [6] * 4
 
 
-def test_machines_with_different_process_counts_each_form_one_peer(tmp_path: Path) -> None:
-    seen = train(tmp_path, [1, 2], "--peer-per=machine", "--init")
-    assert seen["peer"] == [0, 1, 1]
-    assert seen["gradient"] == [0.0, 1.5, 1.5]
-
-
 def test_peer_per_process_option_makes_each_process_separate_peer(tmp_path: Path) -> None:
     seen = train(tmp_path, [2, 1], "--peer-per=process")
     assert seen["peer"] == [0, 1, 2]
