@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 import psutil
+from torch.distributed.launcher import LaunchConfig, elastic_launch
 
 _ROOT = Path(__file__).parents[1]
 
@@ -16,9 +17,8 @@ _ROOT = Path(__file__).parents[1]
 def run_ranks(function, num_ranks, *, environment=None, timeout_s=300.0):
     """Returns the result of each rank, and the standard error of all. The function creates the process group."""
     with tempfile.TemporaryDirectory() as folder:
-        launch = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={num_ranks}"]
-        command = [sys.executable, "-m", *launch, "-m", __name__, function.__module__, function.__name__, folder]
-        variables = (environment or os.environ) | {"GLOO_SOCKET_IFNAME": "lo"}
+        command = [sys.executable, "-m", __name__, function.__module__, function.__name__, str(num_ranks), folder]
+        variables = (environment or os.environ) | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
         with subprocess.Popen(command, cwd=_ROOT, env=variables, stderr=subprocess.PIPE, text=True) as job:
             try:
                 _, errors = job.communicate(timeout=timeout_s)
@@ -31,7 +31,18 @@ def run_ranks(function, num_ranks, *, environment=None, timeout_s=300.0):
         return [pickle.loads(Path(folder, str(rank)).read_bytes()) for rank in range(num_ranks)], errors
 
 
+def _run_rank(function, folder):
+    Path(folder, os.environ["RANK"]).write_bytes(pickle.dumps(function()))
+
+
+def _launch(module, name, num_ranks, folder):
+    """Does what torchrun does, but forks the ranks, because each would import for seconds."""
+    importlib.import_module("torch._dynamo")  # as the first optimizer would
+    function = getattr(importlib.import_module(module), name)
+    rendezvous = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
+    config = LaunchConfig(1, 1, int(num_ranks), max_restarts=0, start_method="fork", **rendezvous)
+    elastic_launch(config, _run_rank)(function, folder)
+
+
 if __name__ == "__main__":
-    module, name, folder = sys.argv[1:]
-    result = getattr(importlib.import_module(module), name)()
-    Path(folder, os.environ["RANK"]).write_bytes(pickle.dumps(result))
+    _launch(*sys.argv[1:])
