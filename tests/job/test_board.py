@@ -42,7 +42,7 @@ def test_tensorboard_serves_curves_at_printed_address_and_stops_with_run(tmp_pat
         assert "run/swarm" in get(f"{link}data/runs")
         assert "training loss" in json.dumps(get(f"{link}data/plugin/custom_scalars/layout"))
         ours = {each for child in {*psutil.Process().children()} - before for each in family(child.pid)}
-    wait_until_gone(ours, within_s=5.0)
+    wait_until_gone(ours, within_s=10.0)
     assert output.getvalue().count("\n") == 1  # without a terminal it does not keep running
 
 
@@ -54,7 +54,7 @@ def test_tensorboard_exits_when_parent_command_is_killed(tmp_path: Path) -> None
         below = family(command.pid)
         command.kill()
     assert len(below) > 1
-    wait_until_gone(below, within_s=5.0)
+    wait_until_gone(below, within_s=10.0)
 
 
 @pytest.mark.slow

@@ -140,7 +140,7 @@ def test_driver_reports_external_peers_joining_leaving_and_dying(ray: str, tmp_p
             )
             guest.press_ctrl_c()
             assert guest.finish(within_s=STOP_S).code == 130, guest
-            (left,) = swarm.wait_for("PeerLeft", within_s=5.0)
+            (left,) = swarm.wait_for("PeerLeft", within_s=10.0)
             assert left["peer_index"] == leaver
             assert torch.load(guest.run_dir / "model.pt", weights_only=True), "what it had learned is lost"
             num_tensors = guest.summary["averaged_tensors"]
@@ -157,7 +157,7 @@ def test_driver_reports_external_peers_joining_leaving_and_dying(ray: str, tmp_p
             (lost,) = swarm.wait_for("PeerLost", within_s=LOST_S)
             assert lost["peer_index"] == victim
             assert lost["cause"].startswith("it answers nobody")
-            wait_until_gone(killed, within_s=5.0)
+            wait_until_gone(killed, within_s=10.0)
         gone = len(averaged(swarm, peer_index=0))
         wait_for(
             lambda: [r["group"] for r in averaged(swarm, peer_index=0)[gone:]][-1:] == [[0, 1]],

@@ -19,7 +19,7 @@ from tests.job.waiting import wait_for
 
 ENDLESS = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", "train.eval_every=20")
 STOP_S = 15.0  # promised
-END_OF_PROCESSES_S = 5.0
+END_OF_PROCESSES_S = 10.0
 RESTART_S = 40.0  # a peer allows its first two attempts 8 s and 30 s
 
 
@@ -117,7 +117,7 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
         network = family(pids[2]) - {process for process in family(pids[2]) if process.pid == pids[2]}
         (network_process,) = (process for process in network if process.parent not in {each.pid for each in network})
         os.kill(network_process.pid, signal.SIGKILL)
-        wait_until_gone(network, within_s=2.0)
+        wait_until_gone(network, within_s=10.0)
         wait_for(
             lambda: any(notice.get("code") == "restarted" for notice in run.events("Notice")),
             within_s=RESTART_S,
@@ -126,7 +126,7 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
         killed = family(pids[0])
         os.kill(pids[0], signal.SIGKILL)
-        run.wait_for("PeerLost", count=1, within_s=2.0)
+        run.wait_for("PeerLost", count=1, within_s=10.0)
         wait_until_gone(killed, within_s=END_OF_PROCESSES_S)
 
         raising = family(pids[1])

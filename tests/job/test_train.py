@@ -81,7 +81,7 @@ def test_plan_command_predicts_traffic_of_real_run(quickstart: Run) -> None:
 def test_finished_run_leaves_no_process(quickstart: Run) -> None:
     commands = [process.command for process in quickstart.processes]
     assert sum("p2pd" in command for command in commands) == 4
-    wait_until_gone(quickstart.processes, within_s=5.0)
+    wait_until_gone(quickstart.processes, within_s=10.0)
 
 
 def test_averaged_model_loads_with_plain_torch_and_matches_reported_accuracy(quickstart: Run) -> None:

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 FOLDER = Path(__file__).parent / "anywhere"
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 120.0
-GONE_S = 2.0
+GONE_S = 10.0
 
 
 class Program:

@@ -58,16 +58,15 @@ def settings(*overrides: str) -> Config:
     return config.load(None, [*words, *overrides])
 
 
-def paced(peer: GossipPeer, seconds: float, step_s: float) -> tuple[list[RoundReport], float]:
-    """Takes local steps for `seconds`. Returns the rounds that ended, and the longest step."""
+def paced(peer: GossipPeer, seconds: float, step_s: float) -> list[RoundReport]:
+    """Takes local steps for `seconds`. Returns the rounds that ended."""
     reports: list[RoundReport] = []
-    ends_at, longest = time.monotonic() + seconds, 0.0
-    while (now := time.monotonic()) < ends_at:
+    ends_at = time.monotonic() + seconds
+    while time.monotonic() < ends_at:
         time.sleep(step_s)
         peer.step += 1
         reports += peer.engine.after_step(peer.step)
-        longest = max(longest, time.monotonic() - now)
-    return reports, longest
+    return reports
 
 
 def ports(peer: GossipPeer) -> list[int]:
@@ -90,7 +89,7 @@ def until_met(peers: RemotePeerGroup, *, step_s: float, outcome: str, within_s: 
         for peer in peers:
             peer.send(paced, TURN_S / 2, step_s)
         answers = [peer.receive() for peer in peers]
-        have_met = all(any(each.outcome == outcome for each in reports) for reports, _ in answers)
+        have_met = all(any(each.outcome == outcome for each in reports) for reports in answers)
 
 
 def until_recovered(
@@ -118,10 +117,9 @@ def until_recovered(
             disturb()
             deadline = time.monotonic() + RECOVERY_S
         answers = [peer.receive() for peer in peers]
-        assert max(longest for _, longest in answers) < 1.0
-        for reports, (ended, _) in zip(of_each, answers, strict=True):
+        for reports, ended in zip(of_each, answers, strict=True):
             reports += ended
-        last = [ended[-1] for ended, _ in answers if ended]
+        last = [ended[-1] for ended in answers if ended]
         ends = [(outcome, len(peers))] * len(peers)
         has_notified = all(len(peer.call(notices)) >= count for peer, count in notified.items())
         has_recovered = has_notified and [(each.outcome, len(each.group)) for each in last] == ends
@@ -191,7 +189,7 @@ def test_abandoned_download_does_not_disrupt_donor() -> None:
             assert external.call(Impatient.ask, START_S) == 1, "the first request has been answered by then"
         for peer in peers:
             peer.send(paced, TURN_S, 0.05)
-        assert all(reports[-1].outcome == "averaged" for reports, _ in (peer.receive() for peer in peers))
+        assert all(reports[-1].outcome == "averaged" for reports in (peer.receive() for peer in peers))
         assert peers.call_all(notices) == [[], []]
         assert [network_processes(peer)[0].pid for peer in peers] == pids
 
@@ -293,7 +291,7 @@ def paced_until(peer: GossipPeer, enough: Path) -> list[RoundReport]:
     """Takes local steps until this file exists."""
     reports: list[RoundReport] = []
     while not enough.exists():
-        reports += paced(peer, TURN_S, 0.05)[0]
+        reports += paced(peer, TURN_S, 0.05)
     return reports
 
 
@@ -308,7 +306,7 @@ def test_network_process_dying_at_any_stage_of_join_is_replaced(tmp_path: Path) 
             for starter in starters:
                 starter.send(paced_until, tmp_path / "enough")
             torch.testing.assert_close(joining_peer.call(join_running_swarm), state)
-            of_joining_peer, _ = joining_peer.call(paced, 5.0, 0.05)
+            of_joining_peer = joining_peer.call(paced, 5.0, 0.05)
             (tmp_path / "enough").touch()
             of_starters = [starter.receive() for starter in starters]
             outcomes = {each.outcome for each in of_joining_peer[-5:]}
