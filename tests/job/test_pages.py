@@ -42,7 +42,8 @@ SHORT = (  # exceptions, which run to their end
 )
 INTERRUPTED, UNHEALTHY = 130, 3  # exit codes: after Ctrl-C; of `status` and `why` for an interrupted run
 STOP_S = 20.0
-RUN = [command for command in commands() if command.is_run]
+# A command that stands on several pages runs once. Those of the examples run in test_examples.py.
+RUN = [*{each.line: each for each in commands() if each.is_run and " examples/" not in each.line}.values()]
 
 _SHELL = ("bash", "-c")
 _PATH = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
@@ -132,8 +133,6 @@ def test_commands_on_each_docs_page_succeed(page: str, ray: str, folder: Path) -
     save_files(page, folder)
     if page == "docs/sweeps.md":
         finish("ray-gossip init", folder, environment)
-    if page == "docs/from-ddp.md":
-        shutil.copytree(ROOT / "examples", folder / "examples")
     if page == "docs/integrations.md":
         for suffix in (".py", ".diff"):
             shutil.copy(ROOT / "tests" / "yours" / "loops" / f"lightning_script{suffix}", folder)

@@ -97,7 +97,7 @@ def test_peer_that_returns_from_a_long_pause_sets_nobody_back(gossip):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.search(0)
 @pytest.mark.parametrize(("num_peers", "group_size", "num_axes"), [(4, 16, 1), (4, 2, 2), (8, 2, 3)])
 @simulated
 def test_references_never_split_while_listeners_die_hang_and_return(seed, num_peers, group_size, num_axes):

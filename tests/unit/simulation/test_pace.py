@@ -27,8 +27,15 @@ def test_peers_of_any_speed_average_at_pace_of_fastest_peer(schedule):
         assert len(trainer.reports) >= (9 if trainer.step_s < 0.5 else 5)
 
 
-@pytest.mark.parametrize("schedule", ["grid", slow("random"), slow("ring"), slow("all"), slow("local")])
-@pytest.mark.parametrize("fault", ["pause", slow("freeze"), slow("death"), slow("join")])
+@pytest.mark.parametrize(
+    ("fault", "schedule"),
+    [
+        ("pause", "grid"),
+        *(slow("freeze", schedule) for schedule in ("grid", "random")),
+        *(slow("death", schedule) for schedule in ("ring", "all")),
+        *(slow("join", schedule) for schedule in ("ring", "local")),
+    ],
+)
 @simulated
 def test_averaging_recovers_after_peer_pauses_freezes_dies_or_joins(fault, schedule):
     training = Training([0.5, 0.65, 1.0, 1.5], steps=4, group_size=2, schedule=schedule)

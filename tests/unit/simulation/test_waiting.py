@@ -181,7 +181,7 @@ def test_speeds_barriers_and_short_pauses_neither_cost_nor_move_a_round(seed, go
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.search(0)
 @pytest.mark.parametrize("gossip", [{}, {"group_size": 2}, *FIXED_PACES], ids=str)
 @simulated
 def test_scripts_with_faults_end_in_time_and_leave_nobody_out_silently(seed, gossip):

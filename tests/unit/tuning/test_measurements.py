@@ -42,7 +42,7 @@ def training(peer, *, step_s, num_steps=30, every=10):
             yield replace(evaluation(peer, step, step / 100), wall_time=now)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.search
 def test_figures_do_not_depend_on_the_order_in_which_records_arrive(seed):
     rng, streams, records = random.Random(seed), [[*training(peer, step_s=1 + peer)] for peer in range(3)], []
     while any(streams):

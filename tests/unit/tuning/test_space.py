@@ -160,7 +160,7 @@ def test_grid_searcher_tries_all_combinations_of_choices():
     assert len(points(STEPS, "space.seed.choice=[0, 1, 2]", "tune.searcher=grid", "tune.num_samples=1")) == 6
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.search
 def test_sampled_values_cover_search_space_evenly(seed):
     rng = random.Random(seed)
     assert set(Counter(Choice((1, 2, 3)).sample_stratified(9, rng)).values()) == {3}

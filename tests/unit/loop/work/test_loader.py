@@ -170,7 +170,7 @@ def test_zip_with_plain_loader_of_same_length_trains_on_every_sample(owns_equall
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.search
 def test_returned_batches_are_trained_on_once_or_counted_as_skipped_if_notes_are_lost_or_late(seed):
     def train(peer, step_s):
         loader = make_loader(peer, range(360))
@@ -192,7 +192,7 @@ def test_returned_batches_are_trained_on_once_or_counted_as_skipped_if_notes_are
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.search
 @pytest.mark.parametrize("unit", ["steps", "epochs"])
 def test_zipped_loaders_train_on_all_samples_without_waiting_for_each_other(unit, seed):
     def train(peer, step_s):
