@@ -1,11 +1,12 @@
 """Compares `ray-gossip plan` with real peers on the stand-in for the CUDA runtime, for three models on three links.
 
-Two peers run default settings on an emulated link. A step sleeps as long as it takes an A100. The plan is made without
-a GPU. The host's time is that of the training thread for a round, in which each launch counts as 4 µs in the driver.
+Two peers run default settings on links that the kernel limits, which needs root. A step sleeps as long as it takes an
+A100. The plan is made without a GPU. The host's time is that of the training thread for a round, in which each launch
+counts as 4 µs in the driver.
 
 Target: the peers choose the layout that the plan names, and the host's time is within a factor of 1.5 of the plan's.
 
-    python benchmarks/plan_check_gpu.py        about 6 minutes
+    python benchmarks/plan_check_gpu.py        about 7 minutes
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from ray_gossip.cli.plan.prediction import Conditions, predict
 from ray_gossip.state.tensors.model_state import ModelState
 
 STEPS_S = {"resnet18": 0.03, "resnet50": 0.1, "gpt2": 0.3}
-SETTLING_ROUNDS, NUM_ROUNDS = 40, 20
+SETTLING_S = 12.0  # after a slow first round, the bits rise over some tens of rounds
+NUM_ROUNDS = 20
 TOLERANCE = 1.5
 
 
@@ -42,17 +44,17 @@ def name_layout(low_rank: int | None, fragment_share: float | None) -> str:
     return "low rank" if low_rank else "fragments" if (fragment_share or 1) < 1 else "whole"
 
 
-def train(name: str, link_mbit_per_s: float) -> dict[str, Any]:
+def train(name: str) -> dict[str, Any]:
     """Runs in each peer."""
     distributed.init_process_group("gloo")
     cuda_runtime.skip_pinned_writes()
     model, optimizer = build(name, "cuda")
     for parameter in model.parameters():
         parameter.grad = torch.ones_like(parameter)
-    _, peer = ray_gossip.join_torchrun(model, peer_per="process", config={"emulate": {"mbit_per_s": link_mbit_per_s}})
+    _, peer = ray_gossip.join_torchrun(model, peer_per="process")
 
     layouts, times_ms, host_ms = [], [], 0.0
-    while len(layouts) < SETTLING_ROUNDS + NUM_ROUNDS:
+    while len(layouts) < SETTLING_S / STEPS_S[name] + NUM_ROUNDS:
         time.sleep(STEPS_S[name])
         optimizer.step()
         before, started_s = cuda_runtime.read_counts(), time.thread_time()
@@ -95,8 +97,9 @@ def main() -> int:
     cases, failures = [], []
     for name in options.models:
         for link in options.links:
-            run = run_machines(train, 2, environment=cuda_runtime.environment(), name=name, link_mbit_per_s=link)[0]
-            cases.append(case := {"model": name, "mbit_per_s": link} | plan(name, link) | run)
+            planned = plan(name, link)
+            run = run_machines(train, 2, environment=cuda_runtime.environment(), mbit_per_s=link, name=name)[0]
+            cases.append(case := {"model": name, "mbit_per_s": link} | planned | run)
             ratio = case["host_ms"] / case["planned host_ms"]
             if case["layout"] != case["planned layout"] or not 1 / TOLERANCE <= ratio <= TOLERANCE:
                 failures.append(str(case))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
@@ -27,7 +28,7 @@ from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.planning import RoundConditions
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, quantize
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, quantize, values_at_a_time
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.codec.slice_mean import MeanTask, average
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
@@ -47,7 +48,10 @@ _GPU_FLOPS = 10e12  # half of its peak in float32
 _SCAN_BYTES = 36
 _SEND_BYTES, _FLOAT_SEND_BYTES = 96, 24
 _LAUNCH_S = 12e-6  # what a launch adds to the same call on the CPU
-_LAUNCHES, _LOW_RANK_LAUNCHES = 50, 65  # of a round, and further with low rank: `benchmarks/large_models.py launches`
+_LAUNCHES, _LOW_RANK_LAUNCHES = 45, 65  # of a chunk, and further with low rank: `benchmarks/large_models.py launches`
+
+# From the timed calls for a GPU to the training thread of a real peer, as fitted to `benchmarks/plan_check_gpu.py`:
+_CALLS_SLOWDOWN = 3.0  # a step has emptied the caches, and the thread also talks to the network process
 
 
 def describe_peer(
@@ -108,12 +112,16 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
     bits = ENOUGH_BITS if gossip.is_quantized and gossip.compression == "auto" else gossip.bits
     device = standalone_device() if has_gpu else CPU
     remark = "" if CACHE.wait() else f", without the fused kernels ({CACHE.failure or 'they are still compiling'})"
+    num_chunks = 1 if averaged is None else math.ceil(averaged.size / values_at_a_time(torch.device("cuda")))
     miniature = _build_vector(1, device) if averaged is None else _shrink(averaged, device)
     fixed_s = _time_shortest(_prepare_round(miniature, bits, is_fused=not has_gpu), _NUM_SHORT_TRIES)
     low_rank_s = _measure_low_rank_s(device)
+    if has_gpu:
+        num_timed_chunks = int(device != CPU)
+        fixed_s = _CALLS_SLOWDOWN * (fixed_s + (num_chunks - num_timed_chunks) * _LAUNCHES * _LAUNCH_S)
+        low_rank_s = _CALLS_SLOWDOWN * (low_rank_s + (1 - num_timed_chunks) * _LOW_RANK_LAUNCHES * _LAUNCH_S)
+
     if has_gpu and device == CPU:
-        fixed_s += _LAUNCHES * _LAUNCH_S
-        low_rank_s += _LOW_RANK_LAUNCHES * _LAUNCH_S
         scan_s = _SCAN_BYTES / _GPU_BYTES_PER_S
         send_s = (_FLOAT_SEND_BYTES if bits == 32 else _SEND_BYTES) / _GPU_BYTES_PER_S
         send_s += 3 * bits / 8 / _PCIE_BYTES_PER_S  # the message goes to the host, and returns with the mean

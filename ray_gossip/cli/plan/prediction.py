@@ -75,7 +75,7 @@ class CpuTime(NamedTuple):
 class Costs:
     """Seconds of one core, or of one GPU."""
 
-    fixed_s: float = 0.0  # of the training thread in each round: it grows with the tensors, but not with their size
+    fixed_s: float = 0.0  # of the training thread in each round, for its calls
     low_rank_s: float = 0.0  # further, for the calls of a low-rank round
     scan_s: float = 0.0  # to read and to change a parameter, whether the round sends it or not
     send_s: float = 0.0  # further, to quantize one and to apply its mean
