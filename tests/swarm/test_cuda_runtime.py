@@ -31,7 +31,7 @@ from ray_gossip.state.tensors.host_link import MemoryCheck
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
-from ray_gossip.swarm.codec.round_memory import workspace_bytes
+from ray_gossip.swarm.codec.round_memory import low_rank_memory_bytes, workspace_bytes
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.gradients.buffers import BufferBroadcast
 from tests import simulated_device
@@ -195,9 +195,8 @@ def test_low_rank_round_takes_few_launches_and_the_stated_memory(on_cuda, model_
     assert found["kernels"] + found["copies"] <= max_launches
     assert found["waits"] == 0
 
-    # See docs/limits.md.
     size = found["size"]
-    assert found["held"] - whole["held"] <= 2 * size + 8 * min(size, 2**25)
+    assert found["held"] - whole["held"] <= low_rank_memory_bytes(4 * size)
     assert found["passing"] <= workspace_bytes(4 * size)
 
 

@@ -26,6 +26,7 @@ from ray_gossip.swarm.codec.round_memory import (
     device_memory_bytes,
     download_memory_bytes,
     host_memory_bytes,
+    low_rank_memory_bytes,
 )
 
 if TYPE_CHECKING:
@@ -309,6 +310,14 @@ def _downloaded_optimizer_bytes(gossip: GossipConfig, conditions: Conditions) ->
     return num_parameters * (conditions.optimizer_bytes if is_whole else conditions.compact_optimizer_bytes)
 
 
+def _gpu_bytes(gossip: GossipConfig, conditions: Conditions, *, is_low_rank: bool) -> int:
+    if not conditions.has_gpu:
+        return 0
+    shard_bytes = conditions.state_bytes / conditions.num_shards
+    num_bytes = device_memory_bytes(gossip, shard_bytes, num_peers=conditions.num_peers, has_adam=conditions.has_adam)
+    return num_bytes + (low_rank_memory_bytes(shard_bytes) if is_low_rank else 0)
+
+
 def _host_bytes(gossip: GossipConfig, conditions: Conditions) -> int:
     state_bytes, is_cpu = conditions.state_bytes, not conditions.has_gpu
     num_bytes = host_memory_bytes(
@@ -450,8 +459,5 @@ def predict(
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
         replacement_s=replacement_s,
         host_bytes=_host_bytes(resized, conditions),
-        gpu_bytes=conditions.has_gpu
-        * device_memory_bytes(
-            resized, state_bytes / conditions.num_shards, num_peers=num_peers, has_adam=conditions.has_adam
-        ),
+        gpu_bytes=_gpu_bytes(resized, conditions, is_low_rank=rank > 0),
     )

@@ -118,7 +118,9 @@ def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction
         keys = f"gossip.average=weights {keys}"
     elif best.schedule != yours.schedule:
         keys += f" gossip.schedule={best.schedule}"
-    return f"{where}, {verdict}. With {keys}, gossip takes {1 - best.time_to_loss / yours.time_to_loss:.0%} less time."
+    factor = yours.time_to_loss / best.time_to_loss
+    gain = f"takes {1 - 1 / factor:.0%} less time" if factor < 10 else f"is {factor:,.0f} times as fast"
+    return f"{where}, {verdict}. With {keys}, gossip {gain}."
 
 
 def _describe_speedup(yours: Prediction) -> str:
@@ -341,7 +343,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "spread left after a round": [_format_contraction(each) for each in columns],
         "distance, in local steps": [_format_distance(each) for each in columns],
         "bits for each parameter": [str(each.bits) for each in columns],
-        "parameters sent per round": [f"{each.fragment_share:.0%}" for each in columns],
+        "parameters sent per round": [f"{100 * each.fragment_share:.3g}%" for each in columns],
         **({"rank": [str(each.low_rank or "-") for each in columns]} if any(each.low_rank for each in columns) else {}),
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
         "MB on a link per round": [_format_rounded_number(each.link_bytes / 1e6) for each in columns],
@@ -355,7 +357,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "DDP's relative throughput": [f"{each.ddp_steps_kept:.3f}" for each in columns],
         "samples to a loss, DDP = 1": [f"{each.samples_to_loss:.2f}" for each in columns],
         "time to a loss, DDP = 1": [
-            f"{each.time_to_loss:{'.2f' if each.time_to_loss >= 0.01 else '.1g'}}" for each in columns
+            f"{each.time_to_loss:{'.2f' if each.time_to_loss >= 0.1 else '.2g'}}" for each in columns
         ],
         "speed-up over one peer": [f"{each.speedup:,.1f}" for each in columns],
         "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
@@ -371,11 +373,11 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "so it matters which of them have different data.\n"
         "Distance: before a round, in lengths of a local step. Similar data give the lower number.\n"
         "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times the size of the\n"
-        "parameters in each all-reduce, at the bits shown. Scales add a quarter bit, and Adam's moments a fifth.\n"
+        "parameters in each all-reduce, at the bits shown. Scales add a quarter bit, and Adam's moments 20%.\n"
         "MB on a link: what leaves the busiest node, on average. DDP reduces within each node first.\n"
         "Throughput: relative to a swarm that neither averages nor loses peers. DDP sends float32 at the link's full\n"
         "rate during the backward pass, or after it up to 1 MiB, and loses no peer.\n"
-        "Samples: late or coarse rounds need more, as fitted to a small GPT. The time follows from both.\n"
+        "Samples: late or coarse rounds need more, as fitted to a small GPT. The time and the speed-up assume no failures.\n"
         "Memory: the most that averaging needs beside training, with a download, and with Adam's copy for the gain.\n"
     )
     if conditions.num_shards > 1:

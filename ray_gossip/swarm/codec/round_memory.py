@@ -28,6 +28,11 @@ def workspace_bytes(state_bytes: float) -> int:
     return min(640 * 2**20, int(7 * state_bytes))
 
 
+def low_rank_memory_bytes(state_bytes: float) -> int:
+    """Returns what low rank keeps on a device at an automatic rank: the bases, and indices that pack small tensors."""
+    return int(state_bytes / 2 + 2 * min(state_bytes, 2**27))
+
+
 def gain_memory_bytes(gossip: GossipConfig, state_bytes: float, *, has_adam: bool) -> int:
     """Returns the size of the copy for a step of Adam, or of another optimizer that gets a gain."""
     return int(state_bytes) if has_adam and gossip.has_gain else 0

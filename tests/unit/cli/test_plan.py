@@ -506,3 +506,11 @@ def test_plan_knows_low_rank_and_what_the_swarm_is_worth():
     assert (fragments.speedup, found.speedup) == pytest.approx((2.8, 3.9), rel=0.1)
     for obstacle in ({"num_shards": 2}, {"costs": Costs(direction_s=1e-10)}):
         assert predict(GossipConfig(), 8, Conditions(**vars(conditions) | obstacle)).low_rank is None
+
+
+def test_plan_counts_the_gpu_memory_of_low_rank():
+    conditions = Conditions(
+        num_peers=8, step_s=1.0, bytes_per_s=6.5e6, lifetime_s=math.inf, state_bytes=4e8, has_gpu=True
+    )
+    found, fragments = (predict(GossipConfig(low_rank=each), 8, conditions) for each in ("auto", False))
+    assert found.gpu_bytes - fragments.gpu_bytes == pytest.approx(2 * 1e8 + 0.27e9, rel=0.01)
