@@ -53,7 +53,8 @@ def train(name: str) -> dict[str, Any]:
         parameter.grad = torch.ones_like(parameter)
     _, peer = ray_gossip.join_torchrun(model, peer_per="process")
 
-    layouts, times_ms, host_ms = [], [], 0.0
+    layouts: list[str] = []
+    times_ms, host_ms = [], 0.0
     while len(layouts) < SETTLING_S / STEPS_S[name] + NUM_ROUNDS:
         time.sleep(STEPS_S[name])
         optimizer.step()

@@ -215,9 +215,9 @@ class WideTransformer(Transformer):
     width = 256
     lr = 0.002
 
-    @torch.autocast("cpu", torch.bfloat16)
     def forward(self, rows: Tensor) -> Tensor:
-        return super().forward(rows)
+        with torch.autocast("cpu", torch.bfloat16):
+            return super().forward(rows)
 
 
 class ResNet(Recipe):
@@ -235,10 +235,10 @@ class ResNet(Recipe):
     def build_optimizer(self) -> optim.Optimizer:
         return optim.SGD(self.parameters(), lr=0.05, momentum=0.9, weight_decay=5e-4)
 
-    @torch.autocast("cpu", torch.bfloat16)
     def forward(self, rows: Tensor) -> Tensor:
         images = (rows[:, :-1].view(-1, 3, 32, 32).float() - 120) / 62
-        return functional.cross_entropy(self.network(images), rows[:, -1].long())
+        with torch.autocast("cpu", torch.bfloat16):
+            return functional.cross_entropy(self.network(images), rows[:, -1].long())
 
 
 RECIPES = {each.__name__: each for each in (*Recipe.__subclasses__(), WideTransformer)}

@@ -377,7 +377,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "MB on a link: what leaves the busiest node, on average. DDP reduces within each node first.\n"
         "Throughput: relative to a swarm that neither averages nor loses peers. DDP sends float32 at the link's full\n"
         "rate during the backward pass, or after it up to 1 MiB, and loses no peer.\n"
-        "Samples: late or coarse rounds need more, as fitted to a small GPT. The time and the speed-up assume no failures.\n"
+        "Samples: late or coarse rounds need more, as fitted to a small GPT. Time and speed-up assume no failures.\n"
         "Memory: the most that averaging needs beside training, with a download, and with Adam's copy for the gain.\n"
     )
     if conditions.num_shards > 1:
