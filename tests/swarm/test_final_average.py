@@ -105,13 +105,6 @@ def average_in_pairs(folder: Path, peer_index: int, *, dies_in: int = 0) -> None
 
 
 @pytest.mark.slow
-def test_final_average_over_three_levels_is_true_mean(tmp_path: Path) -> None:
-    with start_patched_swarm(5, average_in_pairs, tmp_path) as peers:
-        assert [final.cause for final in assert_final_average(peers, range(5))] == [""] * 5
-    assert [path.name for path in tmp_path.iterdir()] == ["group-of-2"]
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("dies_in", "seeds"), [(1, [1, 2, 3, 4]), (2, [0, 1, 2, 3, 4])], ids=["first", "second"])
 def test_survivors_agree_when_head_of_tree_dies_in_all_reduce(tmp_path: Path, dies_in: int, seeds: list[int]) -> None:
     """After its first all-reduce, its model is part of the mean that its partner holds."""

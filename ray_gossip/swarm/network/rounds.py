@@ -438,7 +438,9 @@ class RoundRunner:
         """Returns connections to those of these members that can be reached."""
 
         async def connect() -> None:
-            if not (agreed and self._protocol.rounds.withdrawn):  # such a member would never connect
+            final = self._protocol.final_average
+            has_lost_member = self._protocol.rounds.withdrawn if final is None else final.is_step_abandoned
+            if not has_lost_member:  # which would never connect
                 within_s = CONNECT_S if agreed else max(CONNECT_S, self._gossip.allreduce_s)
                 await self._connections.connect(members, within_s=within_s)
 

@@ -206,6 +206,11 @@ class FinalAverage:
         membership.update(status="alive", is_done=True, is_overdue=False, mean=model, num_cut_off=num_cut_off)
 
     @property
+    def is_step_abandoned(self) -> bool:
+        """Whether a member of the running step has withdrawn from it, or is gone."""
+        return self.step is not None and self.step.id == self._abandoned_id
+
+    @property
     def outdated_peers(self) -> dict[int, int]:
         """By peer index, the steps by which the models that were left out lag behind the best one."""
         own = self._membership.own

@@ -1,11 +1,16 @@
 """How long the final average waits. `swarm/protocol/test_final_average.py` tests its tree, on larger swarms."""
 
+import random
+import time
+
 import pytest
 import torch
 
 from benchmarks.support.simulation.network import Link
 from benchmarks.support.simulation.runner import simulated
 from ray_gossip.events.causes import Code
+from ray_gossip.swarm.codec.final_values import FinalValues
+from ray_gossip.swarm.protocol import final_average
 from tests.unit.simulation.loops import Training, named
 
 pytestmark = pytest.mark.thorough
@@ -52,6 +57,23 @@ def test_majority_that_misses_the_deadline_does_not_report_a_second_result():
     training.wait_until_all_end(within_s=60)
     assert [each.peer.final.outcome for each in training.trainers] == ["partial"] * 3 + ["averaged"] * 2
     assert [each.index for each in training.trainers if each.peer.is_leader] == [3]
+
+
+@pytest.mark.search(0, 35)
+@simulated
+def test_tree_of_three_levels_waits_for_no_member_that_has_withdrawn(seed):
+    """A member withdraws from a step if it learns that another one holds the same partial mean."""
+    draw, begin_step = random.Random(seed), FinalValues.begin_step
+
+    def begin_as_with_a_large_model(*arguments):
+        time.sleep(1.0)
+        return begin_step(*arguments)
+
+    final_average.ARITY, FinalValues.begin_step = 2, begin_as_with_a_large_model
+    links = {index: Link(latency_s=draw.choice([0.001, 0.01, 0.05])) for index in range(5)}
+    training = Training([0.1] * 5, script=take_three_steps, links=links, steps=1000, compression="none")
+    training.wait_until_all_end(within_s=20)
+    assert_exact_mean(training.trainers)
 
 
 @simulated
