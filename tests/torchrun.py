@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import psutil
 from torch.distributed.launcher import LaunchConfig, elastic_launch
@@ -40,7 +41,8 @@ def _launch(module, name, num_ranks, folder):
     importlib.import_module("torch._dynamo")  # as the first optimizer would
     function = getattr(importlib.import_module(module), name)
     rendezvous = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
-    config = LaunchConfig(1, 1, int(num_ranks), max_restarts=0, start_method="fork", **rendezvous)
+    with mock.patch("torch.accelerator.is_available", return_value=False):  # after that call, no fork can use CUDA
+        config = LaunchConfig(1, 1, int(num_ranks), max_restarts=0, start_method="fork", **rendezvous)
     elastic_launch(config, _run_rank)(function, folder)
 
 

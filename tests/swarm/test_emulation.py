@@ -92,7 +92,7 @@ def test_builtin_loop_reports_its_compute_time(overrides, slowdowns):
         records = peers.call_all(run)
 
     for own, slowdown in zip(records, slowdowns, strict=True):
-        assert 0.95 < only(Progress, own)[-1].compute_s / (slowdown * STEP_S) < 1.6
+        assert 0.85 < only(Progress, own)[-1].compute_s / (slowdown * STEP_S) < 1.6  # one step of seven is not slowed
     codes = [notice.code for notice in only(Notice, records[0])]
     assert codes.count("emulated") == (max(slowdowns) > 1)
 

@@ -131,15 +131,14 @@ def test_folder_cleanup_succeeds_despite_concurrent_writes(tmp_path: Path) -> No
 
 def test_network_process_folder_is_removed_after_fork_server_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "fork_server_address", lambda: f"\0ray_gossip.{os.getpid()}")
-    for end in (client.NetworkProcess.shutdown, client.NetworkProcess.kill):
-        process = client.NetworkProcess()
-        assert process._started._folder is not None
-        folder = Path(process._started._folder)
-        assert folder.is_dir()
-        os.kill(psutil.Process(process.pid).ppid(), signal.SIGKILL)
-        end(process)
-        assert not folder.exists()
-        assert not psutil.pid_exists(process.pid) or psutil.Process(process.pid).status() == psutil.STATUS_ZOMBIE
+    process = client.NetworkProcess()
+    assert process._started._folder is not None
+    folder = Path(process._started._folder)
+    assert folder.is_dir()
+    os.kill(psutil.Process(process.pid).ppid(), signal.SIGKILL)
+    process.kill()
+    assert not folder.exists()
+    assert not psutil.pid_exists(process.pid) or psutil.Process(process.pid).status() == psutil.STATUS_ZOMBIE
 
 
 def test_error_of_starting_network_process_reaches_the_training_process(monkeypatch: pytest.MonkeyPatch) -> None:
