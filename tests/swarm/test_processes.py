@@ -87,10 +87,11 @@ def test_peer_leaving_during_round_does_not_block_group() -> None:
         wait_until(lambda: peers[2].call(called_to) >= 1, DEADLINE_S)  # the others wait for it in round 1
         started = time.monotonic()
         peers[2].call(GossipPeer.shutdown)
-        for peer in peers[:2]:
-            ended = peer.receive()
-            assert ended.report.outcome == "averaged", ended.report
-            assert ended.report.cause in ("peer-02 has left", "peer-02 could not be reached")
+        reports = [peer.receive().report for peer in peers[:2]]
+        assert [report.outcome for report in reports] == ["averaged"] * 2, reports
+        causes = {report.cause for report in reports} - {""}  # one of them may have begun after the departure
+        assert causes
+        assert causes <= {"peer-02 has left", "peer-02 could not be reached"}
         assert time.monotonic() - started < DEADLINE_S
 
 

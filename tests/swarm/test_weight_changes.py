@@ -161,7 +161,8 @@ def load_and_train(loop, load_after_s):
         weights["weight"].fill_(1.0)  # in place, as `torch.distributed.checkpoint.load` does
         set_state_dict(loop.model, loop.optimizer, model_state_dict=weights, optim_state_dict=optimizer_state)
         assert loop.peer.local_step == 0
-    loop.train(250)
+    while loop.peer.local_step < 250:  # a peer that takes the weights may also take a later step
+        loop.train(1)
     return loop.distance_from(1.0)
 
 
