@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from pathlib import Path
@@ -42,9 +43,9 @@ class Late(Linear):
 class Wide(Slow):
     """Takes 1.2 MB with its momentum: more than Ray sends along with an answer."""
 
-    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, step_s: float) -> None:
+    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, step_s: float, width: int = 2000) -> None:
         super().__init__(in_shape, num_classes, step_s=step_s)
-        self[1] = nn.Sequential(nn.Linear(in_shape[0] * in_shape[1] * in_shape[2], 2000), nn.Linear(2000, num_classes))
+        self[1] = nn.Sequential(nn.Linear(math.prod(in_shape), width), nn.Linear(width, num_classes))
 
 
 class Hurried(Slow):

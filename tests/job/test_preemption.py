@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -99,15 +98,3 @@ def test_peer_on_killed_node_is_replaced_and_resumes_from_swarm(elastic: Run) ->
     back = elastic.events("PeerStarted")[4]
     assert back["peer_index"] == lost[0]["peer_index"]
     assert back["local_step"] > 0
-
-
-def test_run_finishes_when_drained_peer_cannot_be_replaced(tmp_path: Path) -> None:
-    words = ["swarm.num_peers=2", "swarm.cpus_per_peer=1", *WIDE[:2], "train.local_steps=1000"]
-    with start_cluster(NODE, NODE) as cluster, Run(tmp_path / "run", *words, address=cluster.address) as run:
-        run.wait_until_training()
-        cluster.drain(1)
-        (left,) = run.wait_for("PeerLeft", within_s=30.0)
-        assert run.finish().code == 0, run
-    told = [each["text"] for each in run.events("Notice") if each["peer_index"] == left["peer_index"]]
-    assert told[-1] == "it is not replaced: the other peers have finished"
-    assert (tmp_path / "run" / "model.pt").exists()

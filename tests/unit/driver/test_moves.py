@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.events.records import Notice, PeerLeft, PeerLost
+from ray_gossip.events.records import Notice, PeerFinished, PeerLeft, PeerLost
 from tests.unit.fake_cluster import training_cluster
 
 
@@ -33,6 +33,18 @@ def test_last_peer_stays_on_draining_node_until_another_peer_restarts_elsewhere(
         assert cluster.run_for(10.0) == [], "it is the last that has the model"
         cluster.nodes[1] = "b"
         assert evicted_peer_indices(cluster.run_for()) == [0]
+
+
+def test_run_finishes_when_drained_peer_cannot_be_replaced():
+    with training_cluster(num_peers=2) as cluster:
+        cluster.nodes[1], cluster.draining, cluster.spare_node = "b", {"b"}, None
+        cluster.run_for()
+        cluster.actors[0].report_done()
+        cluster.run_for(120.0)  # the driver waits a while for room
+    assert cluster.is_over
+    assert [each.peer_index for each in cluster.reported(PeerFinished)] == [0]
+    last = cluster.reported(Notice)[-1]
+    assert (last.peer_index, last.text) == (1, "it is not replaced: the other peers have finished")
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=1, max_size=8), st.sets(st.sampled_from("abc")))
