@@ -33,7 +33,7 @@ SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
 GRADIENT_TESTS = "swarm/test_gradients_as_ddp.py swarm/test_gradient_loops.py"
 USES = [
     # hivemind 1.1.12
-    Use("DecentralizedAverager", "_p2p _shutdown _running_groups", HIVEMIND_TESTS),
+    Use("DecentralizedAverager", "_shutdown _running_groups", HIVEMIND_TESTS),
     Use("Optimizer", "_make_state_averager _update_global_epoch", HIVEMIND_TESTS),
     Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
     Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
