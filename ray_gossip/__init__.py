@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from ray_gossip.loop import GossipDataParallel, LoopPeer, join, join_torchrun, shard_of
     from ray_gossip.loop.session import no_hang_timeout
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     "ConfigError",
     "DataError",
