@@ -37,13 +37,13 @@ def listened_axes(listener, training, num_axes):
 def test_slow_peers_hold_up_no_group_and_the_swarm_keeps_their_steps(slowness, group_size, alpha):
     training = start(slowness, group_size=group_size, alpha=alpha)
     trainers, spreads = training.trainers, []
-    for _ in range(80):
+    for _ in range(160):
         training.run(STEP_S)
         weights = [float(each.weights.mean()) for each in trainers]
         spreads.append(max(weights) - min(weights))
-    assert len(trainers[0].reports) > 0.7 * len(trainers[0].steps) > 0.7 * 65
+    assert len(trainers[0].reports) > 0.7 * len(trainers[0].steps) > 0.7 * 130
     assert {(each.outcome, len(each.group)) for peer in trainers for each in peer.reports} == {("averaged", group_size)}
-    assert fmean(spreads[40:]) < 20 / alpha  # it rises and falls between the rounds of a slow peer
+    assert fmean(spreads[80:]) < 20 / alpha  # it rises and falls between the rounds of a slow peer
 
     # The swarm's mean is off while only some members have applied a round, so the models first come together.
     training.is_learning, num_steps = False, fmean(len(each.steps) for each in trainers)
