@@ -11,14 +11,14 @@ permissions:
 jobs:
   test-slow:
     runs-on: ubuntu-latest
-    timeout-minutes: 300
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
         tier: [unit, swarm, job] # together, all of `make test-slow`
     steps:
       - uses: actions/checkout@v4
-      - run: make ${{ matrix.tier }} WHICH=slow WORKERS=2
+      - run: make ${{ matrix.tier }} WHICH=slow
 
   search:
     runs-on: ubuntu-latest

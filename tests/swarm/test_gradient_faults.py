@@ -17,7 +17,6 @@ from torch import nn
 
 import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, peer_processes
-from tests.pages import ROOT
 
 NUM_SAMPLES, BATCH_SIZE, DEADLINE_S = 10**7, 4, 120.0
 
@@ -112,7 +111,7 @@ def start(swarm, seed):
     return random.Random(seed)
 
 
-@pytest.mark.search(0, pytest.param(1, marks=pytest.mark.slow))
+@pytest.mark.search(0)
 def test_killed_peers_are_replaced_and_no_sample_is_skipped(swarm, seed):
     draw = start(swarm, seed)
     for _ in range(3 if seed else 1):
@@ -139,14 +138,3 @@ def test_peer_survives_the_death_of_its_network_process(swarm, seed):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
     swarm.finish()
-
-
-@pytest.fixture
-def links(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
-    from support.links import Link, Links, why_not
-
-    if reason := why_not(Link()):
-        pytest.skip(reason)
-    with Links(3) as links:
-        yield links

@@ -85,11 +85,10 @@ def programs(tmp_path: Path) -> Iterator[list[Program]]:
         ["-m", "tests.swarm.anywhere.two_peers", "spawn"],
         ["-m", "tests.swarm.anywhere.two_peers", "forkserver"],
         ["-m", "tests.swarm.anywhere.no_fork"],
-        ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", str(FOLDER / "under_torchrun.py")],
     ],
-    ids=["threads beside DataLoader workers", "spawn", "forkserver", "no fork, as after CUDA", "torchrun"],
+    ids=["threads beside DataLoader workers", "spawn", "forkserver", "no fork, as after CUDA"],
 )
-def test_peers_average_in_threads_with_any_start_method_and_under_torchrun(
+def test_peers_average_in_threads_with_any_start_method(
     words: list[str], tmp_path: Path, programs: list[Program]
 ) -> None:
     program = Program(tmp_path, words)

@@ -82,8 +82,8 @@ def train(folder: Path, sizes: Sequence[int], *words: str, places: Sequence[Any]
     return seen
 
 
-def test_two_machines_with_two_processes_each_form_two_peers(tmp_path: Path) -> None:
-    seen = train(tmp_path, [2, 2], "--peer-per=machine")
+def test_two_machines_with_two_gpus_each_form_two_peers(tmp_path: Path) -> None:
+    seen = train(tmp_path, [2, 2], "--peer-per=machine", "--device=sim")
     assert seen["peer"] == [0, 0, 1, 1]
     assert seen["num_peers"] == [2] * 4
     assert seen["gradient"] == [0.5, 0.5, 2.5, 2.5]  # the mean over a machine, and not over the job
@@ -95,11 +95,6 @@ def test_peer_per_process_option_makes_each_process_separate_peer(tmp_path: Path
     assert seen["peer"] == [0, 1, 2]
     assert seen["gradient"] == [0.0, 1.0, 2.0]
     assert seen["num_batches"] == [8] * 3
-
-
-def test_gpu_ranks_of_each_machine_form_one_peer(tmp_path: Path) -> None:
-    seen = train(tmp_path, [2, 1], "--peer-per=machine", "--device=sim")
-    assert seen["gradient"] == [0.5, 0.5, 2.0]
 
 
 def test_peers_listen_on_address_reachable_from_other_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

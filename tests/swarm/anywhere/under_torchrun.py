@@ -51,7 +51,6 @@ def main() -> None:
         distributed.barrier(distributed.new_group())  # the script can still create groups of its own
     distributed.destroy_process_group()
     Path(f"rank-{rank}.json").write_text(json.dumps(seen))
-    print("agreed" if seen["outcome"] == "averaged" else "did not agree")
 
 
 if __name__ == "__main__":

@@ -277,6 +277,7 @@ def test_loading_snapshot_keeps_local_hyperparameters() -> None:
     assert second.optimizer.param_groups[0]["momentum"] == 0.9
 
 
+@pytest.mark.thorough
 def test_bf16_training_keeps_float32_parameters_and_matches_fp32_loss() -> None:
     trainer, exact = make_trainer(train={"precision": "bf16"}), make_trainer()
     types: list[torch.dtype] = []

@@ -37,6 +37,7 @@ def test_stalled_write_is_reported_once_and_never_counts(writer, monkeypatch):
     assert writer.records.empty()
 
 
+@pytest.mark.thorough
 def test_large_checkpoint_gets_more_time(writer, monkeypatch):
     is_flushing = threading.Event()
 

@@ -38,6 +38,7 @@ def test_run_without_logs_says_so(run_dir):
         shown(run_dir)
 
 
+@pytest.mark.thorough
 def test_following_a_resumed_job_waits_for_its_driver(run_dir):
     writer = LogWriter(run_dir, "driver")
     writer.append(["1 of the earlier job"])

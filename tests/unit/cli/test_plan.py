@@ -141,6 +141,7 @@ def test_non_iid_data_increases_forecast_consensus_distance(schedule):
     assert 0 < found.part_sent < 2 / 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1 + 16.25 / 32), ("int8", 1 + 8.25 / 32)])
 def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, capsys):
     words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
@@ -294,6 +295,7 @@ def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
     assert [line[: len(start)] for line, start in zip(advice, starts, strict=True)] == starts
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("words", "bytes_per_parameter"),
     [
@@ -472,6 +474,7 @@ def test_own_groups_are_planned_beside_grids(capsys):
 SLOW_LINK = Conditions(num_peers=4, step_s=1.0, bytes_per_s=100e6 / 8, lifetime_s=3600.0, state_bytes=400e6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("group_size", "changes", "download_s"),
     [(4, {}, 2 * 48), (2, {}, 2 * 80), (4, {"step_s": 1e4}, 48), (4, {"peers_per_node": 4}, 0)],

@@ -154,6 +154,7 @@ def test_folder_that_vanishes_is_an_error(tmp_path):
         next(batches(dataset, settings(tmp_path)))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("fit", "red", "black"), [("crop", 0, 0), ("pad", 1 / 16, 3 / 4), ("stretch", 1 / 4, 0)])
 def test_long_image_has_the_same_fit_in_training_evaluation_and_prediction(tmp_path, fit, red, black):
     image = Image.new("RGB", (128, 32), "white")

@@ -298,6 +298,7 @@ class OfAModule(nn.Module):
         self.module = nn.Linear(3, 4)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("build", [lambda: nn.Linear(3, 4), OfAModule])
 @pytest.mark.parametrize(
     "wrap",

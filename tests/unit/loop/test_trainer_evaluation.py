@@ -22,6 +22,7 @@ def check_rises_with_each_batch(signs_of_life: list[int]) -> None:
     assert all(earlier < later for earlier, later in pairwise(signs_of_life))
 
 
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:.*LeafSpec:FutureWarning")  # Lightning uses a class that torch has deprecated
 @pytest.mark.filterwarnings("ignore:.*(does not have many workers|available but not used)")  # on larger machines
 @pytest.mark.parametrize("method", ["validate", "test", "predict"])
@@ -50,6 +51,7 @@ def test_lightning_evaluation_batch_is_sign_of_life(method: str, tmp_path: Path)
     check_rises_with_each_batch(signs_of_life)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["evaluate", "predict"])
 def test_hugging_face_evaluation_batch_is_sign_of_life(method: str, tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")

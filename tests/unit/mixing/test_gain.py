@@ -56,6 +56,7 @@ def test_any_bytes_give_bounded_gains(is_robust):
     assert estimator.state.any()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("agreement", [0.0, 1.0])
 @pytest.mark.parametrize("pattern", ["by chance", "in turns", "together"])
 def test_gain_of_rarely_used_tensor_follows_the_second_moment_of_ddp(pattern, agreement):

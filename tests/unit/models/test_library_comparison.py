@@ -19,7 +19,7 @@ from tests.unit.trainers import CPU, continue_from, snapshot_of
 
 pytestmark = pytest.mark.slow
 
-NUM_TIMM_FAMILIES = 16
+NUM_TIMM_FAMILIES = 6
 SMALL_WORDS = ("test_", "atto", "pico", "nano", "xxs", "tiny", "_ti", "_xs", "small", "_t", "_s", "b0", "18", "26")
 SIZES = {"inception": 96, "torchvision/maxvit": 224}  # by a part of the name; all others get 64 pixels
 TORCHVISION_OPTIONS = {

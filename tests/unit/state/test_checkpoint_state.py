@@ -67,6 +67,7 @@ def test_training_randomness_is_determined_by_seed():
     assert not any(torch.equal(first, each) for each in others)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("local_step", [0, 7, 50])  # an epoch has 44.8 batches
 def test_resumed_trainer_matches_uninterrupted_run_bitwise(local_step):
     state, expected = saved_at(local_step, then=30)

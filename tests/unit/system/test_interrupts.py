@@ -77,6 +77,7 @@ def test_failed_ray_startup_kills_only_its_own_processes(monkeypatch):
             process.wait()
 
 
+@pytest.mark.thorough
 def test_swallowed_keyboard_interrupt_is_reraised_once():
     with GracefulStop():
         reraise_swallowed_keyboard_interrupt()

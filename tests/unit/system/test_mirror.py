@@ -26,6 +26,7 @@ def wait_until(is_true):
         time.sleep(0.05)
 
 
+@pytest.mark.thorough
 def test_run_is_readable_at_its_uri_while_it_runs_and_after_it_has_resumed(uri, tmp_path, capsys):
     with Mirror(uri) as first, first.writing():
         write(first.folder, training(), ends=True, is_saved=False)
@@ -44,6 +45,7 @@ def test_run_is_readable_at_its_uri_while_it_runs_and_after_it_has_resumed(uri, 
     assert "rounds of all peers: 24 averaged" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 def test_heartbeat_of_killed_driver_does_not_lock_the_run(uri):
     storage.write(uri, ".driver", b"process 1 on gone")
     with Mirror(uri) as copy, copy.writing():

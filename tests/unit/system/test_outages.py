@@ -47,6 +47,7 @@ def test_only_passing_errors_are_retried():
     assert count_attempts(Service("a"), error=PermissionError) == (1, "failed")
 
 
+@pytest.mark.thorough
 def test_requests_share_the_time_of_an_outage(monkeypatch):
     service, began_at = Service("a"), time.monotonic()
     monkeypatch.setattr(outages, "OUTAGE_S", 0.5)

@@ -9,6 +9,7 @@ from ray_gossip.system import waiting
 from ray_gossip.system.forking.launcher import start_server
 
 
+@pytest.mark.thorough
 def test_suspension_does_not_use_up_a_deadline():
     slices_s = []
 

@@ -47,6 +47,7 @@ def run_with_scheduler(sweep, rng, *, effect=1.0):
     return run_made_up(sweep, fate_of)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("scheduler", ["none", "asha", "median"])
 @pytest.mark.parametrize("searcher", ["grid", "random", "optuna"])
 def test_only_the_key_with_an_effect_has_an_impact(searcher, scheduler):

@@ -61,6 +61,7 @@ def test_only_new_trials_run(first, more, num_new, tmp_path):
     assert run_made_up(resume(tmp_path, larger), earlier=outcomes, state=state) == outcomes
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("words", [METHODS, (*DRAWS, VARIANTS, "tune.baselines=[ddp, all]", "tune.seeds=2")])
 def test_interruption_after_any_trial_gives_the_same_trials(words):
     sweep = sweeps.load(None, words)

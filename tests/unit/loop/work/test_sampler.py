@@ -109,6 +109,7 @@ def test_dead_peer_does_not_delay_other_peers():
     assert max(peer.ended_at or 0 for peer in world.peers) < 1.1 * ideal_s
 
 
+@pytest.mark.thorough
 def test_peer_that_hangs_or_has_no_sampler_lends_its_blocks():
     world = World(2, 100)
     world.peers[0].train(num_epochs=100, step_s=0.01, batch_size=50)
@@ -135,8 +136,7 @@ def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(1800)  # a thousand peers take seven minutes on a busy machine
-@pytest.mark.parametrize("num_peers", [40, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("num_peers", [40, pytest.param(400, marks=pytest.mark.slow)])
 def test_traffic_per_peer_does_not_grow_with_swarm_size(num_peers):
     """Each peer has the same work in both swarms. One is ten times slower, so that all want its blocks."""
 

@@ -59,6 +59,7 @@ def test_changed_unaveraged_tensor_is_reported_once_with_fix(name, fix, change):
     assert drift.find_drift() == []
 
 
+@pytest.mark.thorough
 def test_periodic_drift_check_detects_tensors_that_change_later():
     model = make_model()
     drift = DriftCheck(ModelState(model))

@@ -404,6 +404,7 @@ def test_state_lists_averaged_tensors_with_correct_sizes(recipe):
     assert ModelState(build(recipe, 1)).layout_digest == state.layout_digest
 
 
+@pytest.mark.thorough
 @given(RECIPES)
 def test_averaging_identical_models_leaves_them_bitwise_unchanged(recipe):
     models = [build(recipe, 0), build(recipe, 0)]
@@ -412,6 +413,7 @@ def test_averaging_identical_models_leaves_them_bitwise_unchanged(recipe):
     assert values(models[0]) == values(models[1]) == before
 
 
+@pytest.mark.thorough
 @given(RECIPES)
 def test_averaging_gives_mean_and_leaves_unaveraged_tensors_unchanged(recipe):
     models = [build(recipe, seed) for seed in range(3)]
@@ -440,6 +442,7 @@ def test_reading_flat_state_reflects_earlier_write_and_added_delta(recipe, seed)
     torch.testing.assert_close(vector(state), torch.where(stays, written, written + added))
 
 
+@pytest.mark.thorough
 @given(RECIPES)
 def test_momentum_is_averaged_for_every_trainable_parameter(recipe):
     model = build(recipe, 0)
@@ -457,6 +460,7 @@ def test_momentum_is_averaged_for_every_trainable_parameter(recipe):
     assert all((optimizer.state[parameter]["momentum_buffer"] == 2).all() for parameter in trained)
 
 
+@pytest.mark.thorough
 @given(RECIPES)
 def test_joining_peer_receives_all_donor_tensors(recipe):
     donor, joining_peer = build(recipe, 0), build(recipe, 1)

@@ -188,6 +188,7 @@ def test_robust_mean_holds_back_outlier_at_any_width(rule, compression):
 # Outer momentum.
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("outer", ["nesterov", "heavy_ball"])
 @pytest.mark.parametrize(("compression", "error"), [("none", 0.01), ("fp16", 0.01), ("int8", 0.1), ("4bit", 0.5)])
 def test_outer_step_matches_reference_implementation(outer, compression, error):

@@ -65,6 +65,7 @@ def test_both_sides_of_a_tall_embedding_give_equally_long_messages():
     assert layout.num_rows(0) == pytest.approx(layout.num_rows(1), rel=0.1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, {"group_size": 2}, {"alpha": 0.5}], ids=str)
 def test_rounds_keep_the_mean(settings):
     """Rounding at random leaves noise, but no bias: it averages out while a drift adds up."""
@@ -81,6 +82,7 @@ def test_rounds_keep_the_mean(settings):
     assert by_rounds.mean().abs() < 0.2  # steps
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 def test_tensors_of_any_shape_converge(seed, monkeypatch):
     if seed % 2:
@@ -209,6 +211,7 @@ def test_reference_depends_neither_on_batches_nor_on_the_order_of_sums_nor_on_tf
     assert torch.equal(reference_of(first), on_host)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("num_rounds", [300, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_members_whose_products_differ_stay_together(num_rounds, monkeypatch):
     def multiply_badly(left, right, out=None):
@@ -224,6 +227,7 @@ def test_members_whose_products_differ_stay_together(num_rounds, monkeypatch):
     assert spread(swarm) < 1.2 * usual
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "is_low_rank"),
     [

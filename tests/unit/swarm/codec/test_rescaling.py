@@ -141,6 +141,7 @@ def test_peers_with_gradients_of_different_sizes_get_common_second_moments(is_on
     assert ratio[0] < last / first < ratio[1]
 
 
+@pytest.mark.thorough
 def test_second_moments_of_any_magnitude_keep_their_sum_and_stay_positive():
     magnitudes = torch.logspace(-15, 15, SIZE)
 
@@ -198,6 +199,7 @@ def test_tensor_whose_sample_misses_its_updates_gets_the_gain_of_the_others():
     assert swarm.peers[0].gain_control.gains.factors == pytest.approx([2, 2], abs=0.15)
 
 
+@pytest.mark.thorough
 def test_fragments_of_two_bits_keep_the_gain_until_their_cycle_is_long():
     def gain_with(fragments):
         _, swarm = train(lambda noise: torch.randn(SIZE, generator=noise), compression="2bit", fragments=fragments)

@@ -170,6 +170,7 @@ class EndlessAllReduce(Rounds):
         self.signals.is_in_allreduce = True
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_leaving", [True, False])
 def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
     network = EndlessAllReduce()

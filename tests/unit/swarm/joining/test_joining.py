@@ -79,6 +79,7 @@ class Models:
         return []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("others", [[], [member("B", 1, began_as="b")]], ids=["itself", "another"])
 def test_initial_model_comes_from_next_peer_if_donor_dies(others):
     first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
@@ -161,6 +162,7 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
     assert all(torch.equal(found[name], memory[name]) for name in memory)
 
 
+@pytest.mark.thorough
 def test_join_fails_when_no_other_peer_is_present():
     with pytest.raises(SwarmError, match=r"^no running swarm was found"):
         entry(ScriptedNetwork(MembershipView((member("A", 0),)), *[SwarmProgress()] * 1000)).join_running_swarm()

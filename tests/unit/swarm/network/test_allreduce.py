@@ -141,6 +141,7 @@ def test_every_member_notices_a_mean_that_is_not_finite(position, size):
         assert [(each.is_complete, each.slices.is_finite) for each in members.values()] == [(True, False)] * 3
 
 
+@pytest.mark.thorough
 def test_thawed_member_does_not_keep_a_mean_that_the_others_have_given_up(monkeypatch):
     monkeypatch.setattr("ray_gossip.swarm.network.allreduce._SUSPENDED_S", 0.2)
     with group(random_states(2, 100)) as members:

@@ -85,6 +85,7 @@ def test_far_channel_keeps_the_order_of_its_messages_on_one_port(far):
     wait_until(lambda: count_connections_to(port) == 0)
 
 
+@pytest.mark.thorough
 def test_further_connection_without_its_token_is_refused(far):
     listening = socket.create_server(("127.0.0.1", 0))
     with ThreadPoolExecutor() as threads:

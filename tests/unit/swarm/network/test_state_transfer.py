@@ -157,6 +157,7 @@ def test_slow_transfer_succeeds_and_stalled_transfer_times_out():
     assert download(stub) == "it has stopped answering"
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("short_silence")
 def test_download_advances_again_after_a_fast_link_has_become_slow():
     stub = DonorStub(a_model(100_000))
@@ -170,6 +171,7 @@ def test_download_advances_again_after_a_fast_link_has_become_slow():
     assert stub.sent_bytes["parameters"] > 0
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("short_silence")
 def test_transfer_waits_while_donor_copies_model():
     model = Future()
