@@ -21,7 +21,7 @@ def run(options):
     exec(sys.argv[1])
     return 0
 
-sys.exit(run_with_restarts(run, Namespace(command="train", run_dir="/run", resume=False)))
+sys.exit(run_with_restarts(run, Namespace(command="train", run_dir="/run", resume="--resume" in sys.argv)))
 """
 
 
@@ -43,3 +43,8 @@ def test_only_killed_driver_is_restarted_and_each_signal_arrives_once(driver, co
     command = [sys.executable, "-c", JOB, driver]
     done = subprocess.run(command, capture_output=True, text=True, start_new_session=True, timeout=60, check=False)
     assert (done.returncode, done.stdout.split()) == (code, output.split()), done
+
+
+def test_first_driver_resumes_if_the_user_has_asked_for_it():
+    done = subprocess.run([sys.executable, "-c", JOB, "pass", "--resume"], capture_output=True, text=True, check=True)
+    assert done.stdout == "resume\n"

@@ -78,6 +78,15 @@ def test_replacement_limits_reset_after_stable_training():
         assert lost.cause.splitlines()[0] == "its process died; swarm.max_replacements_per_run=2 is used up"
 
 
+def test_replacement_that_never_trains_gets_no_credit_for_its_predecessor():
+    with training_cluster(num_peers=2, max_replacements=1) as cluster:
+        cluster.now += STABLE_S
+        cluster.slow_starts, cluster.replacements_join = {1}, False
+        cluster.actors[1].die()
+        cluster.run_for(2 * cluster.config.swarm.start_s)
+    assert [each.is_replaced for each in cluster.reported(PeerLost)] == [True, False]
+
+
 def test_stop_cancels_pending_replacements():
     with training_cluster(num_peers=3) as cluster:
         cluster.nodes[2] = None

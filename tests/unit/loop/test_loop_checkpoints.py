@@ -16,6 +16,7 @@ import pytest
 import torch
 from torch import nn
 
+from ray_gossip.checkpoints.manifest import ResumeSource, file_folder
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
@@ -76,6 +77,20 @@ def test_resume_restores_model_optimizer_rng_and_user_state() -> None:
     assert saved.user_state is not None
     assert torch.equal(saved.user_state.pop("mask"), ROUND_TRIP["mask"])
     assert saved.user_state == {"epoch": 3, "best": 0.5, "names": ["a", "b"], "nothing": None}
+
+
+@pytest.mark.parametrize(("rank", "is_same_shard"), [(0, True), (1, True), (0, False)])
+def test_only_the_process_that_saved_a_file_takes_its_random_state(tmp_path, rank, is_same_shard):
+    model, optimizer = stepped_model_and_optimizer(0)
+    (folder := Path(file_folder(str(tmp_path), 7, "peer-00.pt"))).mkdir(parents=True)
+    torch.save(state_of(LoopCheckpointState(model, optimizer)), folder / "peer-00.pt")
+    next_draw = torch.rand(4)
+
+    source = ResumeSource(
+        place=str(tmp_path), checkpoint_step=7, name="peer-00.pt", num_bytes=1, samples=56, is_same_shard=is_same_shard
+    )
+    LoopCheckpointState.from_checkpoint(model, optimizer, source, rank=rank).restore_rng_and_hook_optimizer()
+    assert torch.equal(torch.rand(4), next_draw) == (rank == 0 and is_same_shard)
 
 
 @pytest.mark.parametrize(

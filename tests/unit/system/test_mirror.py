@@ -52,6 +52,14 @@ def test_heartbeat_of_killed_driver_does_not_lock_the_run(uri):
         assert b"gone" not in storage.read(uri, ".driver")
 
 
+def test_last_upload_includes_a_large_file_that_has_just_been_uploaded(uri):
+    with Mirror(uri) as copy, copy.writing():
+        (copy.folder / "events.jsonl").write_bytes(bytes(30_000_000))  # its next upload is due in 30 s
+        wait_until(lambda: storage.exists(uri, "events.jsonl"))
+        (copy.folder / "events.jsonl").write_bytes(last := bytes(30_000_001))
+    assert len(storage.read(uri, "events.jsonl")) == len(last)
+
+
 def test_files_are_kept_if_the_last_upload_fails_and_the_printed_command_delivers_them(uri, capsys):
     storage.write(uri, "swarm", b"a file in the way of a folder")
     with pytest.raises(SwarmError, match="the run's files are in ") as error, Mirror(uri) as copy, copy.writing():

@@ -312,6 +312,10 @@ class TestSummary:
         report = reported(0, 10, 0.5)
         assert write([started(0), report, resumed, started(0)]).write_summary()["reported"] == report.metrics
 
+    def test_summary_leaves_out_the_last_metrics_of_a_lost_peer(self, write):
+        records = [started(0), started(1), reported(1, 5, 0.1), lost(1), reported(0, 10, 0.9)]
+        assert write(records).write_summary()["reported"] == {"accuracy": 0.9}
+
     def test_summary_adds_up_wall_time_across_resumes(self, tmp_path):
         observer = Observer(a_config())
         earlier = [started(0), progress(0, 10, wall_time=1600.0)]  # 600 s

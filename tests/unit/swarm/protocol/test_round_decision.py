@@ -95,3 +95,7 @@ NEW_REFERENCE = (Cause(Code.NEW_REFERENCE),)
 )
 def test_obstacle_says_why_nobody_averages(plans, options, obstacle):
     assert decide(plans, **options).obstacle == obstacle
+
+
+def test_group_takes_the_bit_budget_of_its_slowest_link():
+    assert decide([plan(1, bit_budget=each) for each in (4, 0.25, 32)]).plan.pace.bit_budget == 0.25
