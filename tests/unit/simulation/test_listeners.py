@@ -22,19 +22,19 @@ def listened_axes(listener, training, num_axes):
 
 
 @pytest.mark.parametrize(
-    ("slowness", "group_size", "alpha"),
+    ("slowness", "group_size", "alpha", "max_spread"),
     [
-        ([1, 1, 1, 5], 2, 1.0),
-        slow([1, 1, 5, 5], 2, 0.5),
-        slow([1] * 8 + [5], 3, 0.5),
-        slow([1] * 6 + [5] * 3, 3, 1.0),
-        slow([1] * 6 + [1.9] * 3, 3, 1.0),
-        slow([1, 1, 3.9] * 3, 3, 0.5),
+        ([1, 1, 1, 5], 2, 1.0, 20),
+        slow([1, 1, 5, 5], 2, 0.5, 60),  # 30 to 55, by how the slow steps fall on the axes; 96 if the rows never mix
+        slow([1] * 8 + [5], 3, 0.5, 40),
+        slow([1] * 6 + [5] * 3, 3, 1.0, 20),
+        slow([1] * 6 + [1.9] * 3, 3, 1.0, 20),
+        slow([1, 1, 3.9] * 3, 3, 0.5, 40),
     ],
     ids=["one of four", "row of two", "one of nine", "row", "even row", "column"],
 )
 @simulated
-def test_slow_peers_hold_up_no_group_and_the_swarm_keeps_their_steps(slowness, group_size, alpha):
+def test_slow_peers_hold_up_no_group_and_the_swarm_keeps_their_steps(slowness, group_size, alpha, max_spread):
     training = start(slowness, group_size=group_size, alpha=alpha)
     trainers, spreads = training.trainers, []
     for _ in range(160):
@@ -43,7 +43,7 @@ def test_slow_peers_hold_up_no_group_and_the_swarm_keeps_their_steps(slowness, g
         spreads.append(max(weights) - min(weights))
     assert len(trainers[0].reports) > 0.7 * len(trainers[0].steps) > 0.7 * 130
     assert {(each.outcome, len(each.group)) for peer in trainers for each in peer.reports} == {("averaged", group_size)}
-    assert fmean(spreads[80:]) < 20 / alpha  # it rises and falls between the rounds of a slow peer
+    assert fmean(spreads[80:]) < max_spread  # it rises and falls between the rounds of a slow peer
 
     # The swarm's mean is off while only some members have applied a round, so the models first come together.
     training.is_learning, num_steps = False, fmean(len(each.steps) for each in trainers)
