@@ -217,6 +217,11 @@ async def test_donor_frees_its_copy_after_a_download(is_cut_off):
     else:
         await downloader.release("0")
     await asyncio.wait_for(stub.serving.pop(), 10.0)
+
+    # The thread that has computed the digests drops its arguments only after it has delivered its result.
+    deadline = time.monotonic() + 10.0
+    while copy() is not None and time.monotonic() < deadline:
+        await asyncio.sleep(0.01)
     assert copy() is None
     assert not stub.donor.is_donating
     await downloader.release("0")
