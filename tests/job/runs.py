@@ -197,6 +197,14 @@ class Run:
         """Signal the command itself, and none of the processes that it started."""
         self._process.send_signal(number)
 
+    def kill_with_peers(self) -> None:
+        """Kills the driver and its peers. If only the driver died, the peers might still write parting saves."""
+        self.send(signal.SIGSTOP)  # so that it replaces no peer
+        for pid in {peer["pid"] for peer in self.events("PeerStarted")}:
+            os.kill(pid, signal.SIGKILL)
+        self.send(signal.SIGKILL)
+        self.finish()
+
     def finish(self, within_s: float = RUN_S) -> Run:
         """Wait for the end."""
         self.code = self._process.wait(timeout=allowed(within_s))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 from pathlib import Path
 
 import pytest
@@ -37,9 +36,7 @@ def test_resumed_custom_loop_matches_uninterrupted_run_bitwise(ray: str, tmp_pat
     paced = [*loop(tmp_path / "cut", epochs=EPOCHS, step_s=0.02, workers=2), *words, "swarm.driver_grace_s=0"]
     with Run(tmp_path / "run", *paced, address=ray) as run:
         run.wait_for("Saved", count=2)
-        run.look()
-        run.send(signal.SIGKILL)
-        run.finish()
+        run.kill_with_peers()
     often = "checkpoint.every_steps=5"  # peers save themselves between the driver's last look and its word to stop
     with Run(tmp_path / "run", *paced, often, "--resume", address=ray) as run:
         run.wait_for("Progress", count=len(run.events("Progress")) + 1)  # long before its end

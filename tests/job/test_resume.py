@@ -70,9 +70,7 @@ def test_resumed_single_peer_matches_uninterrupted_run_bitwise(uninterrupted: Ru
     paced = (*ONE_PEER, "model.args.step_s=0.02", "swarm.driver_grace_s=0")
     with Run(tmp_path / "run", *paced, address=ray) as run:
         run.wait_for("Saved", count=2)
-        run.look()
-        run.send(signal.SIGKILL)
-        run.finish()
+        run.kill_with_peers()
     # Progress is reported twice a second, so the latest save may be ahead of it.
     before = max(record["local_step"] for record in [*run.events("Progress"), *run.events("Saved")])
     often = "checkpoint.every_steps=5"  # so that a periodic save races with the driver's request to stop
@@ -121,9 +119,7 @@ def test_resume_with_different_peer_count_counts_each_sample_once(ray: str, tmp_
     paced = (*words, "model.args.step_s=0.02", "train.local_steps=100000", "swarm.driver_grace_s=0")
     with Run(tmp_path / "run", *paced, "swarm.num_peers=2", address=ray) as run:
         run.wait_for("Saved", count=6)
-        run.look()
-        run.send(signal.SIGKILL)
-        run.finish()
+        run.kill_with_peers()
     damaged = max((tmp_path / "run" / "checkpoints").glob("*/manifest.json"))
     damaged.write_text(damaged.read_text()[:-50])
     shown = checkpoints(ray, tmp_path / "run")
