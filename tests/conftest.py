@@ -24,6 +24,8 @@ from ray_gossip.swarm.codec.kernel_cache import CACHE
 settings.register_profile("ray_gossip", deadline=None, derandomize=True, max_examples=50)
 settings.load_profile("ray_gossip")
 
+STARTUP = Path(__file__).parent / "startup"  # its sitecustomize.py makes new processes start and end sooner
+
 
 # Tests must not reach the cluster, proxy, buckets or trackers of whoever runs them, nor act as part of a job.
 _USER_VARIABLES = re.compile(
@@ -33,6 +35,8 @@ _USER_VARIABLES = re.compile(
 )
 for name in [*filter(_USER_VARIABLES.fullmatch, os.environ)]:
     del os.environ[name]
+
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
 
 # Of all swarms that tests found without a driver: those that join one need not look for the file.
 os.environ.setdefault(TEXT, secrets.token_hex(32))

@@ -96,7 +96,7 @@ def test_train_succeeds_on_rhel_8_kernel(tmp_path: Path) -> None:
         "ray_gossip.cli",
     ]
     words = [*command, "train", *SHORT, "--run-dir", str(tmp_path / "run")]
-    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    environment = {**os.environ, "PYTHONPATH": f"{tmp_path}:{os.environ['PYTHONPATH']}"}
     done = subprocess.run(
         words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=allowed(RUN_S), check=False
     )

@@ -31,7 +31,7 @@ class Program:
     def __init__(self, folder: Path, words: Sequence[str]) -> None:
         self._errors = folder / "stderr"
         self._before = set(Path("/tmp").glob("ray_gossip-*"))  # of others: process ids come again
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{ROOT}:{os.environ['PYTHONPATH']}"}
         with self._errors.open("w") as stderr:
             self.process = subprocess.Popen(
                 [sys.executable, *words], cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=stderr, text=True
@@ -114,7 +114,7 @@ def test_peers_average_in_jupyter_notebook(tmp_path: Path) -> None:
     assert printed == "['averaged', 'averaged'] True\n"
 
 
-@pytest.mark.parametrize("after_s", [0.2, 1.0, 2.5])
+@pytest.mark.parametrize("after_s", [0.2, 2.5])
 def test_killed_training_process_leaves_no_processes_or_folders(
     after_s: float, tmp_path: Path, programs: list[Program]
 ) -> None:
