@@ -48,7 +48,7 @@ test-more: setup ## the rest of what every change must pass: each feature once; 
 	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
 test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; up to 110 minutes on two cores
-	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow
+	$(MAKE) --jobs=1 --keep-going job swarm unit WHICH=slow
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
 DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)

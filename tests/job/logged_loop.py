@@ -1,5 +1,6 @@
 """A loop on the digits that writes down each of its steps. It is slow until the file `hurry` exists."""
 
+import itertools
 import json
 import os
 import time
@@ -11,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 import ray_gossip
 
-NUM_SAMPLES, NUM_EPOCHS = 1500, 40
+NUM_SAMPLES, NUM_EPOCHS = 1500, 30
 
 
 def train(config):
@@ -23,6 +24,7 @@ def train(config):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
     with ray_gossip.join(model, optimizer=optimizer) as peer, (folder / f"{os.getpid()}.steps").open("w") as log:
         loader = peer.loader(TensorDataset(torch.arange(NUM_SAMPLES)), batch_size=10, shuffle=True)
+        counts = itertools.count()
         for _ in loader.epochs(NUM_EPOCHS):
             for (batch,) in loader:
                 optimizer.zero_grad()
@@ -30,7 +32,9 @@ def train(config):
                 optimizer.step()
                 peer.checkpoint()
                 print(json.dumps([time.time(), batch.tolist()]), file=log, flush=True)
+                print(f"count {next(counts)}")
                 time.sleep(0 if (folder / "hurry").exists() else 0.15)
+        print(f"counted {next(counts)}")
 
 
 def held_out_accuracy(model_file):

@@ -16,20 +16,22 @@ class Linear(nn.Sequential):
 
 
 class Slow(Linear):
-    """Takes its time, and no processor: in training, or in evaluation."""
+    """Takes its time in training, and no processor."""
 
-    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, step_s: float = 0, batch_s: float = 0) -> None:
+    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, step_s: float = 0) -> None:
         super().__init__(in_shape, num_classes)
-        self._step_s, self._batch_s = step_s, batch_s
+        self._step_s = step_s
 
     def forward(self, inputs: Tensor) -> Tensor:
-        time.sleep(self._step_s if self.training else self._batch_s)
+        time.sleep(self._step_s if self.training else 0)
         outputs: Tensor = super().forward(inputs)
         return outputs
 
 
-# For runs that go on until a test ends them: at full speed they would take the processors from other tests.
+# For runs that must outlast a fault.
 PACED = ("model.factory=tests.job.networks:Slow", "model.args.step_s=0.01")
+# For runs that go on until a test ends them. Faster rounds would take the cores from the processes that it waits for.
+ENDLESS = ("model.factory=tests.job.networks:Slow", "model.args.step_s=0.1", "train.local_steps=1000000")
 
 
 class Late(Linear):
@@ -61,15 +63,11 @@ class Hurried(Slow):
         return super().forward(inputs)
 
 
-class Fragile(Slow):
-    """Fails in one process: in that whose id the file `order` holds."""
-
-    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, order: str, step_s: float) -> None:
-        super().__init__(in_shape, num_classes, step_s=step_s)
-        self._order = Path(order)
+class Fragile(Hurried):
+    """Fails in one process: in that whose id is the name of a file beside `order`."""
 
     def forward(self, inputs: Tensor) -> Tensor:
-        if self._order.exists() and self._order.read_text() == str(os.getpid()):
+        if self._order.with_name(str(os.getpid())).exists():
             raise ArithmeticError("a layer of this model has failed")
         return super().forward(inputs)
 

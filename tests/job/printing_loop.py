@@ -6,7 +6,6 @@ import os
 import resource
 import time
 import warnings
-from pathlib import Path
 
 import torch
 from torch.utils.data import DataLoader
@@ -41,14 +40,3 @@ def flooding(config):
         ctypes.CDLL(None).printf(b"last words")
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         ctypes.string_at(0)
-
-
-def counting(config):
-    """Counts until the file `end` exists, and then prints its content."""
-    peer = ray_gossip.join(torch.nn.Linear(4, 1))
-    end = Path(config["end"])
-    while not end.exists():
-        print(f"count {peer.local_step}")
-        time.sleep(0.05)
-        peer.step()
-    print(f"counted {peer.local_step}, and read {end.read_text()}")

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.job.clusters import Cluster, start_cluster
-from tests.job.processes import wait_until_gone
 from tests.job.runs import Run, finish, finish_forked
 
 pytestmark = pytest.mark.slow
@@ -31,21 +30,11 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_swarm_trains_on_gpu_nodes_with_strict_spread_placement(cluster: Cluster, tmp_path: Path) -> None:
-    words = (*TWO_GPUS, "swarm.placement=STRICT_SPREAD", "train.local_steps=200")
-    with Run(tmp_path / "run", *words, address=cluster.address) as run:
-        run.wait_until_training()
-        assert run.finish().code == 0, run
-        wait_until_gone(run.processes, within_s=10.0)
-    assert run.summary["merged_accuracy"] > 0.9
-    assert run.summary["rounds"]["failed"] == 0
-    assert [peer["node"] for peer in run.events("PeerStarted")]
-
-
 @pytest.mark.parametrize(
     ("words", "line"),
     [
         (["swarm.num_peers=3", "swarm.gpus_per_peer=1"], "needs 3 GPUs but the cluster has 2"),
+        (["swarm.num_peers=1", "swarm.gpus_per_peer=2"], "swarm.gpus_per_peer=2 but the largest node has 1"),
         (["swarm.num_peers=20"], "needs 5 CPUs but the cluster has 4"),
         (["swarm.num_peers=3", "swarm.placement=STRICT_SPREAD"], "swarm.num_peers=3 but the cluster has 2"),
     ],

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from tests.job.runs import ROOT, RUN_S, finish_forked, finish_in
 from tests.job.test_pages import start
@@ -63,6 +64,8 @@ def test_example_under_a_driver(ray, tmp_path, name, max_loss):
     summary = json.loads(path.read_text())
     assert summary["final_outcome"] == ["averaged"] * 2
     assert summary["reported"]["loss"] < max_loss
+    for run in ("peer-00", "peer-01", "swarm"):
+        assert EventAccumulator(str(path.with_name(run))).Reload().Scalars("loss"), run
 
 
 def test_tuner_with_tracker(ray, tmp_path):

@@ -39,20 +39,15 @@ def test_gpt_learns_text_and_continues_prompt(ray: str, folder: Path) -> None:
         assert sampled.stdout == f"{SENTENCE * 2}\n", sampled
 
 
-def test_saved_config_trains_on_folder_and_names_guessed_encoding(ray: str, folder: Path) -> None:
+def test_run_with_relative_paths_names_guessed_encoding_and_resumes_from_another_folder(ray: str, folder: Path) -> None:
     (folder / "texts").mkdir()
     (folder / "texts" / "a.txt").write_text(SENTENCE * 200, encoding="cp1252")
-    assert train(folder, ray, "data.args.path=texts", "train.local_steps=2").returncode == 0
-    done = finish_forked(folder, ["ray-gossip", "train", "runs/gpt/config.yaml"], environment={"RAY_ADDRESS": ray})
+    words = ("data.args.path=texts", "train.local_steps=10", "checkpoint.every_steps=5", "checkpoint.place=saved")
+    done = train(folder, ray, *words)
     assert done.returncode == 0, done
-    assert done.stdout.count(f"reading {folder}/texts/a.txt as cp1252, which is a guess") == 1
-
-
-def test_run_with_relative_paths_resumes_from_another_folder(ray: str, folder: Path) -> None:
-    (folder / "input.txt").write_text(SENTENCE * 200)
-    words = ("data.args.path=input.txt", "train.local_steps=10", "checkpoint.every_steps=5", "checkpoint.place=saved")
-    assert train(folder, ray, *words).returncode == 0
+    assert done.stdout.count("texts/a.txt as cp1252, which is a guess") == 1
     assert "nothing to resume" in train(folder, ray, *words, "--resume").stdout
+
     command = ["ray-gossip", "train", "train.local_steps=20", "--resume", "--run-dir", "gpt"]
     done = finish_forked(folder / "runs", command, environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done

@@ -16,7 +16,7 @@ def load(shift):
 """
 WORDS = (
     *("swarm.num_peers=1", "train.local_steps=120", "train.eval_every=20", "optimizer.schedule=constant"),
-    *("data.factory=shifted:load", "data.holdout=0.2", "space.optimizer.lr.grid=[0.05, 0.0000001, 0.02]"),
+    *("data.factory=shifted:load", "data.holdout=0.2", "space.optimizer.lr.grid=[0.05, 0.0000001]"),
     "tune={scheduler: asha, grace_steps: 20, max_concurrent: 1, seeds: 1, target_accuracy: 0.8}",
 )
 

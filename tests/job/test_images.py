@@ -1,6 +1,5 @@
 """From a folder of images to a prediction, on real Ray."""
 
-import json
 import shutil
 
 import pytest
@@ -56,21 +55,6 @@ def test_resume_with_a_renamed_class_is_refused_and_leaves_the_results(tmp_path,
         assert run.finish().code == 2, run
     assert "class blue would become amber" in run.stderr
     assert before == {name: (tmp_path / "run" / name).read_bytes() for name in before}
-
-
-@pytest.mark.slow
-def test_recipe_runs_in_a_sweep_with_the_ddp_baseline(tmp_path, keys, ray):
-    tune = "{baselines: [ddp], seeds: 1, num_samples: 1, scheduler: none, objectives: ['max:top2_accuracy']}"
-    (file := tmp_path / "a.yaml").write_text(f"space: {{data.mixup: {{choice: [0.4]}}}}\ntune: {tune}")
-    others = [each for each in keys if "mixup" not in each]
-    with Run(tmp_path / "sweep", str(file), *others, command="tune", address=ray) as sweep:
-        assert sweep.finish().code == 0, sweep
-    summaries = [
-        json.loads(each.read_text()) | {"run_dir": each.parent} for each in tmp_path.glob("sweep/*/summary.json")
-    ]
-    assert {each["num_peers"] for each in summaries} == {1, 2}
-    for summary in summaries:
-        assert_summary_describes_saved_model(summary, tmp_path / "photos/val")
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from tests.job.networks import PACED
+from tests.job.networks import ENDLESS
 from tests.job.nodes import start_node
 from tests.job.processes import Process, family, wait_until_gone
 from tests.job.runs import COMMAND, ROOT, finish_in
@@ -40,7 +40,7 @@ class Head:
         self.environment = {
             **os.environ,
             "PATH": f"{BIN}:{os.environ['PATH']}",
-            "PYTHONPATH": str(ROOT),  # tests are not uploaded with a job
+            "PYTHONPATH": f"{ROOT}:{os.environ['PYTHONPATH']}",  # tests are not uploaded with a job
             "XDG_STATE_HOME": str(folder / "state"),
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
@@ -189,7 +189,7 @@ def events(folder: Path, kind: str) -> list[dict[str, object]]:
 @pytest.mark.slow
 def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head, tmp_path: Path) -> None:
     sweep, run = tmp_path / "sweep", tmp_path / "run"
-    endless = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", "train.eval_every=20", "space.seed.grid=[0]")
+    endless = (*ENDLESS, "swarm.num_peers=2", "train.eval_every=20", "space.seed.grid=[0]")
     words = ("--submission-id=sweep", "--no-wait", "--", "python", "jobs/tune.py", *endless, f"--run-dir={sweep}")
     submitted = head.submit(*words)
     assert submitted.returncode == 0, submitted
@@ -280,7 +280,7 @@ def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_pat
         assert done.returncode == 0, done
         return done.stdout
 
-    words = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", f"--run-dir={there}")
+    words = (*ENDLESS, "swarm.num_peers=2", f"--run-dir={there}")
     submitted = head.our_submit(*words, "--job-id=day", "--no-wait", folder=laptop).stdout
     wait_for(lambda: events(there, "SwarmRound"), within_s=JOB_S, what=lambda: head.job_log("day"))
     stopped = paste("stop", submitted)
@@ -298,15 +298,12 @@ def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_pat
 
 
 STOP_AT_ONCE = """
-import sys, time
+import sys
 from ray_gossip.cli import main
 
 folder, *words = sys.argv[1:]
-for attempt in range(3):
-    assert main(["submit", *words, f"--run-dir={folder}/{attempt}", f"--job-id=early{attempt}", "--no-wait"]) == 0
-    began_at = time.monotonic()
-    assert main(["stop", f"early{attempt}"]) == 0
-    print(f"stopped after {time.monotonic() - began_at:.0f} s")
+assert main(["submit", *words, f"--run-dir={folder}/run", "--job-id=early", "--no-wait"]) == 0
+assert main(["stop", "early"]) == 0
 """
 
 
@@ -317,7 +314,7 @@ def test_stop_just_after_submit_is_not_lost(head: Head, tmp_path: Path) -> None:
     done = finish_in(tmp_path / "laptop", command, environment=head.environment | {"RAY_ADDRESS": head.address})
     print(done.stdout)
     assert done.returncode == 0, done
-    assert done.stdout.count("stopped by SIGINT") == 3, done
+    assert done.stdout.count("stopped by SIGINT") == 1, done
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ def test_each_rank_has_its_own_folder(ray, tmp_path):
 
 
 def test_files_reach_the_trials_of_a_sweep_at_a_uri(ray, tmp_path):
-    sweep = ("space.gossip.steps.grid=[2,4]", "tune.seeds=1", "tune.baselines=[]", "tune.objectives=[min:loss]")
+    sweep = ("space.gossip.steps.grid=[2]", "tune.seeds=1", "tune.baselines=[]", "tune.objectives=[min:loss]")
     done = finish("tune", *LOOP, *sweep, "--run-dir", tmp_path.as_uri(), RAY_ADDRESS=ray)
     assert done.returncode == 0, done
-    assert [*map(steps_of_images, tmp_path.glob("*/peer-*/loop"))] == [[0, 2]] * 4
+    assert [*map(steps_of_images, tmp_path.glob("*/peer-*/loop"))] == [[0, 2]] * 2

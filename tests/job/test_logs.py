@@ -1,16 +1,11 @@
 """What peers print reaches the run's folder and the driver's output."""
 
 import json
-import os
 import re
-import signal
-import subprocess
 
 import pytest
 
-from tests.job.runs import COMMAND, RUN_S, Run, finish, train
-from tests.job.test_takeover import driver_pid, head, wait_for_training  # noqa: F401 - `head` is a fixture
-from tests.job.waiting import allowed, wait_for
+from tests.job.runs import Run, finish, train
 
 URI = "train.loop_args.uri=s3://me:hunter2@bucket"
 
@@ -58,38 +53,3 @@ def test_flood_is_counted_and_last_lines_outlast_a_segmentation_fault(ray, tmp_p
         assert text in log
     assert "(peer 1) Fatal Python error: Segmentation fault" in run.stderr
     assert re.search(r'printing_loop.py", line \d+ in flooding', run.stderr)
-
-
-@pytest.mark.slow
-def test_job_is_followed_across_a_takeover_without_gaps_or_secrets(head, tmp_path):  # noqa: F811
-    run_dir, laptop, followed = tmp_path / "run", tmp_path / "laptop", tmp_path / "followed"
-    laptop.mkdir()
-    words = (*loop("counting"), URI, f"train.loop_args.end={tmp_path / 'end'}", "swarm.placement=STRICT_SPREAD")
-    options = ("--run-dir", str(run_dir), "--job-id", "counting", "--no-wait")
-    submitted = head.our_submit(*words, *options, folder=laptop, RAY_GOSSIP_LOG_LEVEL="debug")
-    assert submitted.returncode == 0, submitted
-
-    follow = [*COMMAND, "logs", "counting", "--follow", "--address", head.dashboard]
-    with followed.open("w") as file, subprocess.Popen(follow, cwd=laptop, env=head.environment, stdout=file) as logs:
-        try:
-            wait_for(lambda: "peer-01 stdout count 9" in followed.read_text(), within_s=60.0, what=followed.read_text)
-            os.kill(driver_pid(run_dir), signal.SIGKILL)
-            wait_for_training(run_dir, takeovers=1)
-            (secret_file,) = head.secrets.iterdir()
-            secret = secret_file.read_text().strip()
-            (tmp_path / "end").symlink_to(secret_file)
-            assert logs.wait(allowed(RUN_S)) == 0
-        finally:
-            logs.kill()
-
-    text = followed.read_text()
-    for peer in ("peer-00", "peer-01"):
-        total = int(re.search(rf"{peer} stdout counted (\d+), and read \*\*\*", text)[1])
-        counts = [int(each) for each in re.findall(rf"{peer} stdout count (\d+)", text)]
-        assert list(dict.fromkeys(counts)) == list(range(total))
-        assert len(counts) - total < 40, "only a kill between two writes repeats lines: those of one read"
-        for logger in ("ray_gossip.swarm.gossip", "hivemind"):
-            assert f"{peer} DEBUG {logger}" in text
-    stored = "".join(path.read_text() for path in (run_dir / "logs").iterdir())
-    assert secret not in stored + head.job_log("counting")
-    assert "hunter2" not in stored

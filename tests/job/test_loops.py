@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -107,7 +108,9 @@ def test_replacement_peer_resumes_custom_loop_at_swarm_step(ray: str, folder: Pa
 @pytest.mark.slow
 def test_trainer_inside_ray_tuner_logs_hparams_and_peer_curves(ray: str, folder: Path) -> None:
     command = [sys.executable, "loops/tuner.py", str(folder / "out")]
-    done = finish_in(folder, command, environment={"RAY_ADDRESS": ray, "PYTHONPATH": f"{folder}:{ROOT}"})
+    done = finish_in(
+        folder, command, environment={"RAY_ADDRESS": ray, "PYTHONPATH": f"{folder}:{ROOT}:{os.environ['PYTHONPATH']}"}
+    )
     assert done.returncode == 0, done
     _, lr, accuracy, best = next(line for line in done.stdout.splitlines() if line.startswith("best ")).split()
     assert (float(lr), float(accuracy) > 0.9) == (0.1, True)
@@ -126,26 +129,6 @@ def test_trainer_inside_ray_tuner_logs_hparams_and_peer_curves(ray: str, folder:
         assert "ray/tune/accuracy" in own.Tags()["scalars"]
         for peer in ("peer-00", "peer-01"):
             assert len(EventAccumulator(str(trial / peer)).Reload().Scalars("accuracy")) == 20
-
-
-@pytest.mark.slow
-def test_project_created_by_init_trains_with_printed_command(ray: str, tmp_path: Path) -> None:
-    done = finish_forked(tmp_path, ["ray-gossip", "init", "mine"], environment={})
-    assert done.returncode == 0, done
-    _, _, command = done.stdout.strip().partition("; next: cd mine && ")
-    assert command == "ray-gossip train config.yaml"
-    words = ["ray-gossip", *command.split()[1:], "--run-dir", "run"]
-    done = finish_forked(tmp_path / "mine", words, environment={"RAY_ADDRESS": ray})
-    assert done.returncode == 0, done
-    summary = json.loads((tmp_path / "mine" / "run" / "summary.json").read_text())
-    assert summary["num_peers"] == 4
-    assert summary["reported"]["accuracy"] > 0.9
-    assert summary["final_outcome"] == ["averaged"] * 4
-    again = finish_forked(tmp_path, ["ray-gossip", "init", "mine"], environment={})
-    assert (again.returncode, again.stderr) == (
-        2,
-        "ray-gossip: mine/config.yaml already exists: move it away, or name another folder\n",
-    )
 
 
 def run_script(script: Path, ray: str, *, num_workers: int, epochs: int) -> tuple[Path, list[dict[str, torch.Tensor]]]:

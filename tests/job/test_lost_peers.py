@@ -3,14 +3,14 @@
 import os
 import signal
 
-from tests.job.networks import PACED
+from tests.job.networks import ENDLESS
 from tests.job.runs import Run
 from tests.job.test_preemption import wait_for_rounds
 from tests.job.test_replacement import BACK_S, latest_pids
 
 
 def test_killed_and_preempted_peers_come_back_at_the_step_of_the_swarm(ray, tmp_path):
-    with Run(tmp_path / "run", *PACED, "swarm.num_peers=2", "train.local_steps=1000000", address=ray) as run:
+    with Run(tmp_path / "run", *ENDLESS, "swarm.num_peers=2", address=ray) as run:
         run.wait_until_training()
         for peer_index, ending in enumerate((signal.SIGKILL, signal.SIGTERM)):
             os.kill(latest_pids(run)[peer_index], ending)

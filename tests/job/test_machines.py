@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.job.machines import start_machines
-from tests.job.networks import PACED
+from tests.job.networks import ENDLESS
 from tests.job.runs import COMMAND, ROOT, Run
 from tests.job.waiting import wait_for
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 CUT_S = 20.0  # Ray itself gives up a node that is silent for longer
 SPLIT_S = 5.0  # until both halves have noticed
 AGAIN_S = 90.0  # on a machine that is busy
-ASKED = (*PACED, "swarm.num_peers=4", "swarm.cpus_per_peer=1", "gossip.group_size=2", "train.local_steps=1000000")
+ASKED = (*ENDLESS, "swarm.num_peers=4", "swarm.cpus_per_peer=1", "gossip.group_size=2")
 
 
 @dataclass
@@ -107,4 +107,5 @@ def test_peers_of_dead_machine_are_replaced_on_another_machine(machines: Machine
     assert all(each["is_replaced"] for each in lost)
     came = max(each["wall_time"] for each in machines.run.events("PeerStarted"))
     assert came > began
+    assert machines.run.events("PeerStarted")[-1]["local_step"] > 0
     wait_for(lambda: gone <= set().union(*machines.groups(came)), within_s=AGAIN_S, what="rounds of the replacements")

@@ -21,7 +21,7 @@ from tests.trackers import points_of_wandb_rows, serve_mlflow, tensorboard_point
 
 pytestmark = pytest.mark.slow
 
-NUM_STEPS = 2000
+NUM_STEPS = 1000
 IMPATIENT = """
 from ray_gossip import cli
 from ray_gossip.system import outages

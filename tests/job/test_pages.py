@@ -1,6 +1,6 @@
 """Runs the documented commands, page by page and in their order. `tests/pages.py` says which ones.
 
-Long runs are stopped with Ctrl-C once their peers have averaged.
+Long runs get two peers, and are stopped with Ctrl-C once these have averaged.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ray_gossip.swarm.access.secret_file import TEXT
-from tests.job.runs import RUN_S, finish_in
+from tests.job.forked import Forked
+from tests.job.runs import RUN_S, finish_forked, finish_in
 from tests.job.scripts import changed
 from tests.job.test_board import get
 from tests.job.test_jobs import Head
@@ -34,12 +36,14 @@ from tests.published import write_cifar10
 pytestmark = pytest.mark.slow
 
 LONG = ("ray-gossip train", "ray-gossip tune", "ray-gossip chaos", "tensorboard")
-SHORT = (  # exceptions, which run to their end
-    "ray-gossip train config.yaml",
-    "ray-gossip train mine.yaml",
-    "ray-gossip train gossip.average=gradients data.shards=label_sorted",
-    "ray-gossip train gossip.schedule=all gossip.steps=20 gossip.delay=0 gossip.equal_steps=true",
-)
+SHORT = {  # exceptions, which run to their end, with these overrides
+    "ray-gossip train config.yaml": "swarm.num_peers=2",
+    "ray-gossip train mine.yaml": "swarm.num_peers=2",
+    "ray-gossip train gossip.average=gradients data.shards=label_sorted": "swarm.num_peers=2 train.local_steps=40",
+    "ray-gossip train gossip.schedule=all gossip.steps=20 gossip.delay=0 gossip.equal_steps=true": (
+        "swarm.num_peers=2 train.local_steps=40"
+    ),
+}
 INTERRUPTED, UNHEALTHY = 130, 3  # exit codes: after Ctrl-C; of `status` and `why` for an interrupted run
 STOP_S = 20.0
 # A command that stands on several pages runs once. Those of the examples run in test_examples.py.
@@ -57,9 +61,17 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+def can_fork(line: str, environment: Mapping[str, str]) -> bool:
+    """A forked command saves its imports. But it has no shell, and Ray has read its token mode already."""
+    return line.startswith("ray-gossip ") and "RAY_AUTH_TOKEN" not in environment
+
+
 def finish(line: str, folder: Path, environment: Mapping[str, str]) -> None:
     """Runs a command to its end, and checks that it succeeded."""
-    done = finish_in(folder, [*_SHELL, line], environment=_PATH | dict(environment))
+    if can_fork(line, environment):
+        done = finish_forked(folder, shlex.split(line), environment=environment)
+    else:
+        done = finish_in(folder, [*_SHELL, line], environment=_PATH | dict(environment))
     inspects_a_run = line.startswith(("ray-gossip status", "ray-gossip why"))
     assert done.returncode in (0, UNHEALTHY if inspects_a_run else 0), (line, done)
     assert done.stdout, line
@@ -68,7 +80,7 @@ def finish(line: str, folder: Path, environment: Mapping[str, str]) -> None:
 class Shell:
     """A command that runs in the background."""
 
-    def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
+    def __init__(self, process: subprocess.Popen[bytes] | Forked, log: Path) -> None:
         self._process, self._log = process, log
 
     def output(self) -> str:
@@ -85,17 +97,16 @@ class Shell:
 
 
 @contextlib.contextmanager
-def start(command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> Iterator[Shell]:
+def start(
+    command: Sequence[str], folder: Path, environment: Mapping[str, str], *, forked: bool = False
+) -> Iterator[Shell]:
+    options = {"cwd": folder, "env": {**os.environ, **_PATH, **environment}}
     with tempfile.NamedTemporaryFile() as log:
-        process = subprocess.Popen(
-            command,
-            cwd=folder,
-            env={**os.environ, **_PATH, **environment},
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
+        if forked:
+            process = Forked(command, output=(log.fileno(), log.fileno()), **options)
+        else:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            process = subprocess.Popen(command, start_new_session=True, **streams, **options)
         try:
             yield Shell(process, Path(log.name))
         finally:
@@ -117,13 +128,23 @@ def serves_tensorboard(shell: Shell) -> bool:
 
 def interrupt_once_it_works(line: str, folder: Path, environment: Mapping[str, str]) -> None:
     num_rounds = count_events(folder, '"SwarmRound"')
-    with start([*_SHELL, line], folder, environment) as shell:
+    forked = can_fork(line, environment)
+    with start(shlex.split(line) if forked else [*_SHELL, line], folder, environment, forked=forked) as shell:
         wait_for(
             lambda: serves_tensorboard(shell) or count_events(folder, '"SwarmRound"') > num_rounds,
             within_s=RUN_S,
             what=lambda: f"{line}: {shell.output()}",
         )
         assert shell.interrupt() == (0 if line.startswith("tensorboard") else INTERRUPTED), line
+
+
+def with_two_peers(line: str) -> str:
+    """Also runs one trial at a time. A resumed sweep has both settings already."""
+    if line.startswith(("tensorboard", "ray-gossip tune --resume")):
+        return line
+    if line.startswith("ray-gossip tune"):
+        line += " tune.max_concurrent=1"
+    return line if "tune_gossip.yaml" in line else f"{line} swarm.num_peers=2"  # that file plans a fault of peer 3
 
 
 @pytest.mark.timeout(1800)
@@ -141,9 +162,19 @@ def test_commands_on_each_docs_page_succeed(page: str, ray: str, folder: Path) -
         if "best.yaml" in line:  # only a sweep that was not interrupted writes it
             shutil.copy(folder / "configs" / "quickstart.yaml", folder / "runs" / "sweep" / "best.yaml")
         if line.startswith(LONG) and line not in SHORT and "--dry-run" not in line:
-            interrupt_once_it_works(line, folder, environment)
+            interrupt_once_it_works(with_two_peers(line), folder, environment)
         else:
-            finish(line, folder, environment)
+            finish(f"{line} {SHORT.get(line, '')}", folder, environment)
+
+    if page == "docs/gradients.md":  # its run has skewed shards
+        (run_dir,) = folder.glob("runs/*")
+        assert "swarm/classes_of_peers" in EventAccumulator(str(run_dir / "swarm")).Reload().Tags()["images"]
+    if page == "docs/own-loop.md":  # it has trained the project that `ray-gossip init` writes
+        summaries = [json.loads(path.read_text()) for path in folder.glob("runs/*/summary.json")]
+        assert summaries
+        for summary in summaries:
+            assert summary["reported"]["accuracy"] > 0.9
+            assert {*summary["final_outcome"]} == {"averaged"}
 
 
 GENERATED_CIFAR10 = """

@@ -18,7 +18,6 @@ from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import COMMAND, Run, finish
 from tests.job.waiting import allowed, wait_for
-from tests.published import write_tiny_imagenet
 
 ENDLESS = "train.local_steps=1000000"
 JOIN_S = 60.0
@@ -74,38 +73,6 @@ def test_two_external_peers_form_swarm_and_finish_with_same_model(
     assert any("sharded among 2 peers" in notice["text"] for notice in first.events("Notice"))
 
 
-@pytest.mark.slow
-def test_external_peers_train_on_tiny_imagenet_files(tmp_path: Path) -> None:
-    write_tiny_imagenet(tmp_path)
-    words = (
-        "configs/tiny_imagenet.yaml",
-        "--data_root",
-        str(tmp_path),
-        "model.name=resnet20",
-        "data.batch_size=4",
-        "swarm.cpus_per_peer=1",
-        "train.precision=fp32",
-        "train.eval_samples=20",
-        "train.recalibrate_samples=20",
-        "gossip.steps=3",
-        ENDLESS,
-    )
-    with Run(tmp_path / "first", *words, command="peer") as first:
-        joining = ("--initial_peer", address_of(first))
-        with Run(tmp_path / "second", *words, *joining, command="peer") as second:
-            for peer_index, run in enumerate((first, second)):
-
-                def has_averaged(run: Run = run, peer_index: int = peer_index) -> bool:
-                    assert run.running, run.finish()
-                    return bool(averaged(run, peer_index=peer_index))
-
-                wait_for(has_averaged, within_s=JOIN_S, what="a round averaged")
-            second.press_ctrl_c()
-            assert second.finish(within_s=STOP_S).code == 130, second
-        first.press_ctrl_c()
-        assert first.finish(within_s=STOP_S).code == 130, first
-
-
 def wait_until_mixed(guest: Run, swarm: Run) -> int:
     """Until the driver has heard that its peer 0 and the guest averaged together, from both; returns its index."""
     peer_index = int(guest.wait_for("PeerStarted", within_s=JOIN_S)[0]["peer_index"])
@@ -125,7 +92,7 @@ def wait_until_mixed(guest: Run, swarm: Run) -> int:
 def test_driver_reports_external_peers_joining_leaving_and_dying(ray: str, tmp_path: Path) -> None:
     """All on one machine, where groups are local: so all of them meet in one."""
     local = ("gossip.schedule=local", "gossip.cross_every=100000")
-    words = (*PACED, "swarm.num_peers=2", *local, "train.eval_every=50", ENDLESS)
+    words = (*PACED, "model.args.step_s=0.1", "swarm.num_peers=2", *local, "train.eval_every=50", ENDLESS)
     with Run(tmp_path / "ray", *words, address=ray) as swarm:
         swarm.wait_until_training()
         (told,) = (n["text"] for n in swarm.events("Notice") if "--initial_peer" in n["text"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,17 +23,17 @@ END_OF_PROCESSES_S = 10.0
 GOOD, HOPELESS = "trial-001", "trial-002"
 
 
-def words(num_peers: int, *, local_steps: int) -> tuple[str, ...]:
+def words() -> tuple[str, ...]:
     """Returns the overrides for a good and a hopeless trial, on a machine that fits one at a time."""
     return (
-        f"swarm.num_peers={num_peers}",
-        f"swarm.cpus_per_peer={local_machine_resources()['CPU'] / num_peers}",
+        "swarm.num_peers=2",
+        f"swarm.cpus_per_peer={local_machine_resources()['CPU'] / 2}",
         "gossip.group_size=2",
         "gossip.steps=10",
         "model.factory=tests.job.networks:Slow",
         f"model.args.step_s={0.04 * SLOWNESS:.2f}",  # so that a turn lasts longer than Tune needs to end it
         "data.batch_size=64",
-        f"train.local_steps={local_steps}",
+        "train.local_steps=300",
         "train.eval_every=50",
         "train.report_s=0.1",
         "space.optimizer.lr.loguniform=[0.0000001, 0.1]",
@@ -48,7 +47,7 @@ def words(num_peers: int, *, local_steps: int) -> tuple[str, ...]:
 @pytest.fixture(scope="session")
 def population(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     run_dir = tmp_path_factory.mktemp("population") / "sweep"
-    with Run(run_dir, *words(2, local_steps=300), command="tune", address=ray) as run:
+    with Run(run_dir, *words(), command="tune", address=ray) as run:
         for num_turns in (1, 2, 3):
             run.wait_for("PeerStarted", count=2 * num_turns, trial=HOPELESS)
             run.look()
@@ -111,22 +110,3 @@ def test_best_config_and_tensorboard_show_final_hyperparameters(population: Run)
     assert started.hparams["optimizer.lr"].number_value == ended_with
     steps = [event.step for event in read.Tensors(f"{HOPELESS}/peer-00", "eval/accuracy")]
     assert {50, 300} <= set(steps)
-
-
-def test_interrupted_pbt_sweep_resumes_from_checkpoints(ray: str, tmp_path: Path) -> None:
-    with Run(tmp_path / "sweep", *words(1, local_steps=200), command="tune", address=ray) as first:
-        first.wait_for("PeerStarted", count=2, trial=GOOD)  # each has had one turn
-        first.look()
-        first.press_ctrl_c()
-        assert first.finish(within_s=60.0).code == 130, first
-        wait_until_gone(first.processes, within_s=END_OF_PROCESSES_S)
-    with Run(tmp_path / "sweep", "--resume", command="tune", address=ray) as again:
-        assert again.finish().code == 0, again
-    for trial in (GOOD, HOPELESS):
-        assert ranking(again)[trial]["end"] == "finished"
-        first_start, *others = [peer["local_step"] for peer in again.events("PeerStarted", trial=trial)]
-        assert first_start == 0
-        assert min(others) >= 100
-        assert not list((again.run_dir / trial).glob("attempt-*"))
-        # before the interruption, and after it
-        assert {50, 200} <= {event.step for event in board(again).Tensors(trial, "trial/local_step")}

@@ -1,8 +1,7 @@
-"""Nodes come and go, with notice and without: the run goes on with what is there."""
+"""Nodes come, and go with notice. `test_machines.py` has one that dies without."""
 
 from __future__ import annotations
 
-import socket
 from typing import Any
 
 import pytest
@@ -13,7 +12,7 @@ from tests.job.runs import Run
 pytestmark = pytest.mark.slow
 
 NODE = {"num_cpus": 1}
-WIDE = ("model.factory=tests.job.networks:Wide", "model.args.step_s=0.01", "train.local_steps=1000000")
+WIDE = ("model.factory=tests.job.networks:Wide", "model.args.step_s=0.1", "train.local_steps=1000000")
 BACK_S = 60.0  # imports on a machine that is busy with other tests
 
 
@@ -28,8 +27,7 @@ def progress(run: Run, index: int) -> list[dict[str, Any]]:
 
 @pytest.fixture(scope="module")
 def elastic(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Two nodes have room for two of three peers. A third node comes, is drained and goes; another comes in its place,
-    and goes without notice; one more comes."""
+    """Two nodes have room for two of three peers. A third comes, is drained and goes; another takes its place."""
     words = ("swarm.num_peers=3", "swarm.min_peers=2", "swarm.cpus_per_peer=1", *WIDE)
     folder = tmp_path_factory.mktemp("elastic") / "run"
     with start_cluster(NODE, NODE) as cluster, Run(folder, *words, address=cluster.address) as run:
@@ -44,11 +42,6 @@ def elastic(tmp_path_factory: pytest.TempPathFactory) -> Run:
         wait_for_rounds(run)
         cluster.add(**NODE)
         run.wait_for("PeerStarted", count=4, within_s=BACK_S)
-        wait_for_rounds(run)
-        cluster.kill(2)
-        run.wait_for("PeerLost", within_s=30.0)
-        cluster.add(**NODE)
-        run.wait_for("PeerStarted", count=5, within_s=BACK_S)
         wait_for_rounds(run)
         run.press_ctrl_c()
         assert run.finish().code == 130, run
@@ -86,15 +79,3 @@ def test_node_drain_loses_no_samples_and_fails_no_round(elastic: Run) -> None:
     ]
     assert others
     assert {each["outcome"] for each in others} <= {"averaged", "alone"}
-
-
-def test_peer_on_killed_node_is_replaced_and_resumes_from_swarm(elastic: Run) -> None:
-    lost = elastic.events("PeerLost")
-    assert {each["cause"].splitlines()[0] for each in lost} <= {
-        f"its node {socket.gethostname()} died",
-        "its process died",
-    }
-    assert all(each["is_replaced"] for each in lost)
-    back = elastic.events("PeerStarted")[4]
-    assert back["peer_index"] == lost[0]["peer_index"]
-    assert back["local_step"] > 0

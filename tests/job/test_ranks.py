@@ -13,7 +13,7 @@ import pytest
 from tests.job.clusters import start_cluster
 from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
-from tests.job.runs import ROOT, Run, finish, finish_in
+from tests.job.runs import ROOT, Run, finish_in
 from tests.job.scripts import changed
 from tests.job.waiting import allowed, wait_for
 
@@ -59,7 +59,7 @@ def finished(run_dir):
 
 
 def test_whole_peer_is_replaced_when_any_rank_dies_and_run_can_resume(ray, tmp_path):
-    words = (*PACED, *TWO_BY_TWO, "gossip.steps=10")
+    words = (*PACED, "model.args.step_s=0.05", *TWO_BY_TWO, "gossip.steps=10")
     with Run(tmp_path / "run", *words, "train.local_steps=1000000", address=ray) as run:
         run.wait_until_training()
         for count, rank in enumerate((1, 0), start=1):
@@ -88,15 +88,6 @@ def test_whole_peer_is_replaced_when_any_rank_dies_and_run_can_resume(ray, tmp_p
         assert run.finish().code == 0, run
     assert run.summary["final_outcome"] == ["averaged"] * 2
     assert run.summary["merged_accuracy"] > 0.85
-
-
-def test_gpus_per_peer_above_largest_node_prints_one_line_error(tmp_path):
-    with start_cluster({"num_cpus": 1, "num_gpus": 1}, {"num_cpus": 1, "num_gpus": 1}) as cluster:
-        words = ("swarm.num_peers=1", "swarm.gpus_per_peer=2", "--run-dir", str(tmp_path / "run"))
-        done = finish("train", *words, RAY_ADDRESS=cluster.address)
-    assert done.returncode == 2, done
-    (line,) = done.stderr.splitlines()
-    assert "swarm.gpus_per_peer=2 but the largest node has 1" in line
 
 
 def test_worker_with_two_gpus_runs_as_one_peer_with_two_ranks(folder):

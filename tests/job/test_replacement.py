@@ -30,8 +30,8 @@ def since(run: Run, kind: str, event: dict[str, Any]) -> list[dict[str, Any]]:
 def with_losses(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     """Four peers with Adam: 2 is killed, and its replacement; 0, through which the others joined, hangs."""
     folder = tmp_path_factory.mktemp("losses")
-    words = ("optimizer.name=Adam", "optimizer.lr=0.001", "swarm.silent_s=3", "train.local_steps=6000")
-    model = ("model.factory=tests.job.networks:Hurried", f"model.args={{order: {folder / 'order'}, step_s: 0.01}}")
+    words = ("optimizer.name=Adam", "optimizer.lr=0.003", "swarm.silent_s=3", "train.local_steps=1200")
+    model = ("model.factory=tests.job.networks:Hurried", f"model.args={{order: {folder / 'order'}, step_s: 0.2}}")
     with Run(folder / "run", *words, *model, address=ray) as run:
         run.wait_until_training()
         for count in (1, 2):
@@ -66,7 +66,7 @@ def test_replacements_resume_at_swarm_step_and_keep_sample_count(with_losses: Ru
             if each["peer_index"] not in (0, 2) and each["wall_time"] < started["wall_time"]
         }
         # it takes its model from any of them; the rest are made while it joins
-        assert started["local_step"] > min(others.values()) - 250
+        assert started["local_step"] > min(others.values()) - 25
         first, *_ = since(with_losses, "Progress", started)
         assert first["samples"] >= started["samples"] > 0
         lost = max(

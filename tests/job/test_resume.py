@@ -179,3 +179,15 @@ def test_swarm_restarts_from_checkpoint_after_losing_all_peers(ray: str, tmp_pat
     for folder in ("peer-00", "swarm"):
         steps = [point.step for point in EventAccumulator(str(run.run_dir / folder)).Reload().Scalars("train/loss")]
         assert steps == sorted(set(steps)), "lost steps must not be plotted twice"
+
+
+def test_run_of_steps_resumes_from_one_model_and_does_each_step_once(tmp_path, ray):
+    words = ["swarm.num_peers=3", "checkpoint.num_models=1", "data.batch_size=8"]
+    for length in ("train.steps=100", "train.steps=250"):
+        with Run(tmp_path / "run", *words, length, "--resume", address=ray) as run:
+            assert run.finish().code == 0, run
+    assert {path.name[:7] for path in tmp_path.glob("run/checkpoints/*/*.pt")} == {"peer-00"}
+    summary = run.summary
+    assert (summary["samples_asked"], summary["samples_skipped"]) == (250 * 3 * 8, 0)
+    assert summary["samples_repeated"] < 2 * 3 * 8  # each peer fills up its last batch
+    assert summary["merged_accuracy"] > 0.9

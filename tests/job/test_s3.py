@@ -171,10 +171,20 @@ def test_killed_sweep_resumes_its_trial_and_shows_the_current_report(address, tm
     assert_resumed_and_finished(tmp_path / "copy" / "trial-001")
 
 
-def test_population_takes_turns_through_checkpoints_on_s3(address):
+def test_interrupted_population_resumes_and_takes_turns_through_checkpoints_on_s3(address, tmp_path):
+    uri = f"{HOME}/pbt"
     words = (*PACED, "swarm.num_peers=1", "swarm.cpus_per_peer=2", "train.local_steps=400", "train.eval_every=100")
     sweep = ("space.optimizer.lr.grid=[0.05, 0.001]", "tune.scheduler=pbt", "tune.perturb_steps=200")
-    with Run(f"{HOME}/pbt", *words, *sweep, command="tune", address=address) as run:
+    with Run(uri, *words, *sweep, command="tune", address=address) as first:
+        wait_for(lambda: storage.list_files(f"{uri}/trial-002"), within_s=RUN_S, what="the second turn")
+        first.press_ctrl_c()
+        assert first.finish().code == 130, first
+    with Run(uri, "--resume", command="tune", address=address) as run:
         assert run.finish().code == 0, run
     assert " continues " in run.stderr
     assert [(each["end"], each["num_failures"]) for each in json.loads(run.stdout)["ranking"]] == [("finished", 0)] * 2
+
+    records = map(json.loads, storage.read(uri, "trial-001/events.jsonl").splitlines())
+    first_step, *later = [record["local_step"] for record in records if record["event"] == "PeerStarted"]
+    assert first_step == 0
+    assert min(later) >= 200

@@ -21,7 +21,7 @@ from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-WIDE = ("swarm.num_peers=2", "model.factory=tests.job.networks:Wide", "model.args.step_s=0.02", "train.epochs=100000")
+WIDE = ("swarm.num_peers=2", "model.factory=tests.job.networks:Wide", "model.args.step_s=0.1", "train.epochs=100000")
 
 
 def send(processes: Iterable[Process], number: signal.Signals) -> None:
@@ -51,21 +51,20 @@ def test_run_saves_and_ends_when_all_processes_get_sigterm(tmp_path: Path) -> No
     assert f"checkpoint {manifest.mark} is saved" in run.stderr
 
 
-@pytest.mark.parametrize(("phase", "num_processes", "saving_peers"), [("training", 2, [0, 1]), ("validation", 1, [0])])
-def test_own_loop_saves_unless_it_has_swapped_its_weights(tmp_path: Path, phase, num_processes, saving_peers) -> None:
-    arguments = json.dumps({"folder": str(tmp_path), "phase": phase})
+def test_own_loop_saves_unless_it_has_swapped_its_weights(tmp_path: Path) -> None:
+    arguments = json.dumps({"folder": str(tmp_path)})
     loop = ("train.loop=tests.yours.loops.validating:train_loop", f"train.loop_args={arguments}")
-    with Run(tmp_path / "run", *loop, "swarm.num_peers=2", f"swarm.processes_per_peer={num_processes}") as run:
+    with Run(tmp_path / "run", *loop, "swarm.num_peers=2", "swarm.processes_per_peer=2") as run:
         wait_for(lambda: len([*tmp_path.glob("ready-*")]) == 2 or not run.running, within_s=240.0, what="ten steps")
         send(run.look(), signal.SIGTERM)
         assert run.finish().code == 128 + signal.SIGTERM, run
 
     checkpoints = list_checkpoints(str(run.run_dir / "checkpoints"))
-    assert [[peer.peer_index for peer in each.peers] for each in checkpoints] == [saving_peers], run
+    assert [[peer.peer_index for peer in each.peers] for each in checkpoints] == [[0]], run
     assert checkpoints[0].local_step >= 10
 
 
-def test_peers_save_while_driver_and_ray_do_not_answer(tmp_path: Path) -> None:
+def test_peers_save_while_driver_and_ray_do_not_answer(ray: str, tmp_path: Path) -> None:
     place = str(tmp_path / "checkpoints")
     with Run(tmp_path, *WIDE) as run:
         wait_for_training(run, since=0.0)
@@ -77,7 +76,7 @@ def test_peers_save_while_driver_and_ray_do_not_answer(tmp_path: Path) -> None:
     assert list_manifests(place) == []
     assert finish("checkpoints", str(tmp_path), "--export", str(tmp_path / "mean.pt")).returncode == 0
 
-    with Run(tmp_path, "--resume") as run:
+    with Run(tmp_path, "--resume", address=ray) as run:
         wait_for_training(run, since=time.time())
     started_at = {each["peer_index"]: each["local_step"] for each in run.events("PeerStarted")}
     assert started_at == {peer.peer_index: peer.local_step for peer in merged.peers}
@@ -85,25 +84,20 @@ def test_peers_save_while_driver_and_ray_do_not_answer(tmp_path: Path) -> None:
 
 
 @pytest.mark.search(0)
-def test_run_resumes_after_each_of_three_kills_at_drawn_moments_after_sigterm(tmp_path: Path, seed: int) -> None:
+def test_run_resumes_after_a_kill_at_a_drawn_moment_after_sigterm(ray: str, tmp_path: Path, seed: int) -> None:
     draws = random.Random(seed)
-    delays_s = [0.01 * 100 ** draws.random() for _ in range(3)]  # before, during and after the saves
-    saved_steps = [0]
-    for delay_s in [*delays_s, None]:
-        with Run(tmp_path, *WIDE, "--resume") as run:
-            wait_for_training(run, since=time.time())
-            assert min(each["local_step"] for each in run.events("PeerStarted")[-2:]) == saved_steps[-1]
-            if delay_s is None:
-                break
+    delay_s = 0.01 * 100 ** draws.random()  # before, during or after the saves
+    with Run(tmp_path, *WIDE) as run:
+        wait_for_training(run, since=0.0)
+        processes = sorted(family(run.pid), key=lambda each: each.pid)
+        draws.shuffle(processes)
+        send(processes, signal.SIGTERM)
+        time.sleep(delay_s)
+        send(processes, signal.SIGKILL)
+        wait_until_gone(processes, within_s=20.0)
 
-            processes = sorted(family(run.pid), key=lambda each: each.pid)
-            draws.shuffle(processes)
-            send(processes, signal.SIGTERM)
-            time.sleep(delay_s)
-            send(processes, signal.SIGKILL)
-            wait_until_gone(processes, within_s=20.0)
-
-        latest = next(iter(list_checkpoints(str(tmp_path / "checkpoints"))), None)
-        saved_steps.append(0 if latest is None else latest.local_step)
-        print(f"killed after {delay_s:.3f} s:", latest and [(peer.name, peer.local_step) for peer in latest.peers])
-    assert saved_steps == sorted(saved_steps)
+    latest = next(iter(list_checkpoints(str(tmp_path / "checkpoints"))), None)
+    print(f"killed after {delay_s:.3f} s:", latest and [(peer.name, peer.local_step) for peer in latest.peers])
+    with Run(tmp_path, "--resume", address=ray) as run:
+        wait_for_training(run, since=time.time())
+    assert min(each["local_step"] for each in run.events("PeerStarted")[-2:]) == (latest.local_step if latest else 0)

@@ -12,19 +12,19 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from tests.job.networks import PACED
+from tests.job.networks import ENDLESS
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import RUN_S, Run
 from tests.job.waiting import wait_for
 
-ENDLESS = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", "train.eval_every=20")
+TWO_PEERS = (*ENDLESS, "swarm.num_peers=2", "train.eval_every=20")
 STOP_S = 15.0  # promised
 END_OF_PROCESSES_S = 10.0
 RESTART_S = 40.0  # a peer allows its first two attempts 8 s and 30 s
 
 
-def test_ctrl_c_on_terminal_stops_run_and_leaves_no_process(ray: str, tmp_path: Path) -> None:
-    with Run(tmp_path / "run", *ENDLESS, terminal=True, address=ray) as run:
+def test_ctrl_c_on_terminal_stops_run_and_leaves_readable_files_but_no_process(ray: str, tmp_path: Path) -> None:
+    with Run(tmp_path / "run", *TWO_PEERS, terminal=True, address=ray) as run:
         run.wait_until_training()
         assert sum("p2pd" in process.command for process in run.processes) == 2
         run.press_ctrl_c()
@@ -34,29 +34,17 @@ def test_ctrl_c_on_terminal_stops_run_and_leaves_no_process(ray: str, tmp_path: 
     assert "ray-gossip: stopped by SIGINT" in run.stdout
     assert run.stdout.rfind("\x1b[?25h") > run.stdout.rfind("\x1b[?25l"), "the cursor is back"
 
-
-@pytest.mark.slow
-def test_sigterm_stops_run_gracefully_and_leaves_readable_files(ray: str, tmp_path: Path) -> None:
-    with Run(tmp_path / "run", *ENDLESS, address=ray) as run:
-        run.wait_until_training()
-        run.send(signal.SIGTERM)
-        assert run.finish(within_s=STOP_S).code == 128 + signal.SIGTERM, run
-        wait_until_gone(run.processes, within_s=END_OF_PROCESSES_S)
     assert run.summary["rounds"]["averaged"] > 0
     assert run.summary["merged_accuracy"] is None
-    assert run.events("Progress")
     assert (run.run_dir / "events.jsonl").read_text().endswith("}\n")
-    for folder in ("peer-00", "peer-01", "swarm"):
-        curves = EventAccumulator(str(run.run_dir / folder))
-        curves.Reload()
-        assert curves.Scalars("train/loss")
-    assert run.stderr.splitlines()[-1] == "ray-gossip: stopped by SIGTERM"
     assert any(notice["text"].startswith("interrupted: ") for notice in run.events("Notice"))
+    for folder in ("peer-00", "peer-01", "swarm"):
+        assert EventAccumulator(str(run.run_dir / folder)).Reload().Scalars("train/loss")
 
 
 @pytest.mark.slow
 def test_sigterm_to_process_group_saves_the_trial_of_a_sweep_on_local_ray(tmp_path: Path) -> None:
-    with Run(tmp_path / "run", *ENDLESS, "space.seed.grid=[0]", command="tune") as run:
+    with Run(tmp_path / "run", *TWO_PEERS, "space.seed.grid=[0]", command="tune") as run:
         run.wait_for("SwarmRound", trial="trial-001")
         run.look()
         run.send(signal.SIGTERM)  # `timeout` signals its child, and then the group
@@ -71,7 +59,7 @@ def test_sigterm_to_process_group_saves_the_trial_of_a_sweep_on_local_ray(tmp_pa
 
 @pytest.mark.slow
 def test_ctrl_c_during_ray_startup_leaves_no_process(tmp_path: Path) -> None:
-    with Run(tmp_path / "run", *ENDLESS) as run:
+    with Run(tmp_path / "run", *TWO_PEERS) as run:
         run.wait_for_process("gcs_server")
         run.press_ctrl_c()
         # it finishes starting Ray, so that it can stop it gracefully
@@ -83,7 +71,7 @@ def test_ctrl_c_during_ray_startup_leaves_no_process(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_ctrl_c_during_peer_startup_leaves_no_process(tmp_path: Path) -> None:
-    with Run(tmp_path / "run", *ENDLESS) as run:
+    with Run(tmp_path / "run", *TWO_PEERS) as run:
         run.wait_for_process("p2pd")
         run.press_ctrl_c()
         assert run.finish(within_s=STOP_S).code == 130, run
@@ -93,7 +81,7 @@ def test_ctrl_c_during_peer_startup_leaves_no_process(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_peers_exit_when_driver_is_killed(tmp_path: Path) -> None:
-    with Run(tmp_path / "run", *ENDLESS) as run:
+    with Run(tmp_path / "run", *TWO_PEERS) as run:
         run.wait_until_training()
         run.send(signal.SIGKILL)
         run.finish()
@@ -108,9 +96,9 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     """A run of four peers: 2 loses its network process, 0 (the first to start) is killed, and 1 raises."""
     folder = tmp_path_factory.mktemp("casualties")
     order = folder / "order"
-    words = ("gossip.group_size=4", "train.local_steps=3000", "swarm.max_replacements=0")
+    words = ("gossip.group_size=4", "train.local_steps=1000", "swarm.max_replacements=0")
     model = "model.factory=tests.job.networks:Fragile"
-    with Run(folder / "run", *words, model, f"model.args={{order: {order}, step_s: 0.005}}", address=ray) as run:
+    with Run(folder / "run", *words, model, f"model.args={{order: {order}, step_s: 0.15}}", address=ray) as run:
         run.wait_until_training()
         pids = {peer["peer_index"]: peer["pid"] for peer in run.events("PeerStarted")}
 
@@ -130,10 +118,12 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
         wait_until_gone(killed, within_s=END_OF_PROCESSES_S)
 
         raising = family(pids[1])
-        order.write_text(str(pids[1]))
+        (folder / str(pids[1])).touch()
         run.wait_for("PeerLost", count=2, within_s=10.0)
         wait_until_gone(raising, within_s=END_OF_PROCESSES_S)
 
+        run.wait_for("SwarmRound", count=len(run.events("SwarmRound")) + 10)
+        order.touch()
         assert run.finish().code == 0, run
     return run
 

@@ -69,18 +69,18 @@ def assert_has_no_secret(run: Run, folder: Path) -> None:
 
 
 @pytest.mark.usefixtures("private_umask")
-def test_sweep_stored_at_uri_uploads_no_secrets(tmp_path: Path) -> None:
+def test_sweep_stored_at_uri_uploads_no_secrets(ray: str, tmp_path: Path) -> None:
     config = write_sweep(tmp_path)
     (tmp_path / "stop").touch()
-    with Run(f"file://{tmp_path}/a%20swéep", config, command="tune") as run:  # type: ignore[arg-type]
+    with Run(f"file://{tmp_path}/a%20swéep", config, command="tune", address=ray, forked=False) as run:  # type: ignore[arg-type]
         assert run.finish().code == 0, run
     assert (tmp_path / "a swéep" / "trial-001" / "events.jsonl").exists()
     assert_has_no_secret(run, tmp_path / "a swéep")
 
 
-def test_copied_sweep_resumes_without_leaking_secrets_or_modifying_original(tmp_path: Path) -> None:
+def test_copied_sweep_resumes_without_leaking_secrets_or_modifying_original(ray: str, tmp_path: Path) -> None:
     config, original, copy = write_sweep(tmp_path), tmp_path / "original", tmp_path / "copy"
-    with Run(original, config, command="tune") as run:
+    with Run(original, config, command="tune", address=ray) as run:
         run.wait_for("Saved", trial="trial-001")
         results = original / "trial-001" / "result.json"
         wait_for(lambda: results.exists() and results.stat().st_size > 0, within_s=60.0, what="a result for Tune")
@@ -90,7 +90,7 @@ def test_copied_sweep_resumes_without_leaking_secrets_or_modifying_original(tmp_
     before = contents(original)
     assert any(path.name == "manifest.json" for path in before)
     (tmp_path / "stop").touch()
-    with Run(copy, config, "--resume", command="tune") as again:
+    with Run(copy, config, "--resume", command="tune", address=ray) as again:
         assert again.finish().code == 0, again
     assert contents(original) == before
     assert not (copy / "trial-001" / "checkpoints").exists()

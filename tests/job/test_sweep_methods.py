@@ -121,7 +121,7 @@ def main(config):
 def test_trial_inherits_nothing_from_one_that_changed_settings_diverged_or_died(ray: str, tmp_path: Path) -> None:
     (tmp_path / "polluting.py").write_text(POLLUTING_LOOP)
     words = (
-        *("train.loop=polluting:main", f"module_path={tmp_path}", "swarm.num_peers=2", "swarm.max_replacements=0"),
+        *("train.loop=polluting:main", f"module_path={tmp_path}", "swarm.num_peers=1", "swarm.max_replacements=0"),
         *("gossip.steps=2", "gossip.delay=0", "space.train.loop_args.fate.grid=[a, b, diverges, c, dies, d]"),
         *("tune.objectives=[max:digest, max:process]", "tune.seeds=1", "tune.max_concurrent=1", "tune.max_failures=0"),
     )

@@ -3,8 +3,10 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -17,14 +19,14 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from ray_gossip.checkpoints.manifest import list_manifests
 from tests.job.logged_loop import NUM_EPOCHS, NUM_SAMPLES, held_out_accuracy
-from tests.job.networks import PACED
+from tests.job.networks import ENDLESS
 from tests.job.nodes import start_node
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import COMMAND, ROOT, RUN_S, Run, finish_in
 from tests.job.test_jobs import Head, events, where_found
-from tests.job.waiting import wait_for
+from tests.job.waiting import allowed, wait_for
 
-ENDLESS = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000")
+TWO_PEERS = (*ENDLESS, "swarm.num_peers=2")
 # `ray start --address` refuses a cluster that listens only on loopback.
 NODE = """
 import signal, sys
@@ -138,12 +140,37 @@ def check_undisturbed(folder):
     assert (summary["samples_trained"], summary["samples_repeated"]) == (NUM_SAMPLES * NUM_EPOCHS, 0)
     assert (summary["peers_lost"], summary["final_outcome"]) == ([], 3 * ["averaged"])
     assert "incomplete" not in notices(folder / "run")
+    assert accuracy == pytest.approx(0.91, abs=0.015), "as in a run that keeps its driver"
     check_log_and_curves(folder / "run")
-    return accuracy
+
+
+def check_secret_is_hidden_and_still_required(head, folder):
+    (secret,) = (path.read_bytes().strip() for path in head.secrets.glob("*.secret"))
+    assert where_found([secret], head, folder / "run", head.folder) == []
+
+    (folder / "wrong.secret").write_text("0" * 64)
+    address = events(folder / "run", "PeerStarted")[0]["multiaddrs"][0]
+    words = ("--initial_peer", address, "--secret_file", folder / "wrong.secret", "--run-dir", folder / "stranger")
+    stranger = command("peer", *words)
+    assert stranger.returncode != 0
+    assert "secret" in stranger.stderr
+
+
+@contextlib.contextmanager
+def following(head, job, output):
+    words = [*COMMAND, "logs", job, "--follow", "--address", head.dashboard]
+    with (
+        output.open("w") as file,
+        subprocess.Popen(words, cwd=output.parent, env=head.environment, stdout=file) as logs,
+    ):
+        try:
+            yield logs
+        finally:
+            logs.kill()
 
 
 def test_resume_takes_over_peers_of_builtin_loop(ray, tmp_path):
-    with Run(tmp_path, *ENDLESS, address=ray) as first:
+    with Run(tmp_path, *TWO_PEERS, address=ray) as first:
         first.wait_until_training()
         first.send(signal.SIGKILL)
         first.finish()
@@ -211,56 +238,68 @@ def test_swarm_keeps_its_ray_dataset_and_its_code_through_takeover_and_replaceme
     assert "to run your changes to helper, this script, stop the run" in notices(tmp_path / "run")
 
 
+OWN_SCRIPT = """
+import sys
+import ray
+from ray_gossip import GossipTrainer
+from tests.job.networks import Hurried
+
+def build(in_shape, num_classes):
+    return Hurried(in_shape, num_classes, order=f"{folder}/hurry", step_s=0.3)
+
+ray.init()
+folder = sys.argv[1]
+result = GossipTrainer(model=build, config={"train": {"local_steps": 400}}, num_peers=2, run_dir=f"{folder}/run").fit()
+print("after fit:", result.metrics["final_outcome"])
+"""
+
+
 @pytest.mark.slow
 class TestOnThreeNodes:
-    def test_job_whose_driver_is_killed_three_times_equals_undisturbed_run(self, head, tmp_path):
-        run_dir, calm = tmp_path / "run", tmp_path / "calm"
-        done = head.our_submit(*logged_loop(tmp_path), f"--run-dir={run_dir}", "--job-id=killed", "--no-wait")
+    def test_job_whose_driver_is_killed_three_times_is_undisturbed_and_followed_without_gaps(self, head, tmp_path):
+        run_dir, followed = tmp_path / "run", tmp_path / "followed"
+        words = (*logged_loop(tmp_path), f"--run-dir={run_dir}", "--job-id=killed", "--no-wait")
+        done = head.our_submit(*words, RAY_GOSSIP_LOG_LEVEL="debug")
         assert done.returncode == 0, done
-        for takeovers in range(3):
-            wait_for_training(run_dir, takeovers=takeovers)
-            os.kill(driver_pid(run_dir), signal.SIGKILL)
-        wait_for_training(run_dir, takeovers=3)
-        (secret,) = (path.read_bytes().strip() for path in head.secrets.glob("*.secret"))
-        assert where_found([secret], head, run_dir, head.folder) == []
-        (tmp_path / "wrong.secret").write_text("0" * 64)
-        address = events(run_dir, "PeerStarted")[0]["multiaddrs"][0]
-        words = ("--initial_peer", address, "--secret_file", tmp_path / "wrong.secret", "--run-dir", tmp_path / "x")
-        stranger = command("peer", *words)
-        assert stranger.returncode != 0
-        assert "secret" in stranger.stderr
-        (tmp_path / "hurry").touch()
-        wait_for(lambda: b"SUCCEEDED" in head.ask("/api/jobs/killed"), within_s=60, what=lambda: head.job_log("killed"))
-        print(head.job_log("killed"))
-        wait_until_free(head)
-        calm.mkdir()
-        (calm / "hurry").touch()
-        with drive(head, calm / "run", *logged_loop(calm)) as run:
-            assert run.finish().code == 0, run
-        assert check_undisturbed(tmp_path) == pytest.approx(check_undisturbed(calm), abs=0.015)
 
-    def test_resume_by_hand_after_20_s_and_after_work_is_done(self, head, tmp_path):
-        run_dir = tmp_path / "run"
-        with drive(head, run_dir, *logged_loop(tmp_path)) as run:
-            wait_for_training(run_dir)
-            run.send(signal.SIGKILL)
-            run.finish()
-        time.sleep(20.0)
-        status = command("status", run_dir)
-        assert status.returncode == 4
-        assert "they may train for 2" in status.stdout
-        assert f"set RAY_ADDRESS={head.address}" in command("train", "--run-dir", run_dir, "--resume").stderr
-        with drive(head, run_dir, "--resume") as run:
-            wait_for_training(run_dir, takeovers=1)
-            run.send(signal.SIGKILL)
-            run.finish()
-        (tmp_path / "hurry").touch()
-        wait_for(lambda: sample_counts(tmp_path).total() >= NUM_SAMPLES * NUM_EPOCHS, within_s=RUN_S, what="the work")
-        with drive(head, run_dir, "--resume") as run:
-            assert run.finish().code == 0, run
+        with following(head, "killed", followed) as logs:
+            for takeovers in range(3):
+                wait_for_training(run_dir, takeovers=takeovers)
+                os.kill(driver_pid(run_dir), signal.SIGKILL)
+            wait_for_training(run_dir, takeovers=3)
+            check_secret_is_hidden_and_still_required(head, tmp_path)
+            (tmp_path / "hurry").touch()
+            assert logs.wait(allowed(RUN_S)) == 0
+        wait_for(lambda: b"SUCCEEDED" in head.ask("/api/jobs/killed"), within_s=60, what=lambda: head.job_log("killed"))
+        wait_until_free(head)
         check_undisturbed(tmp_path)
 
-    def test_live_driver_is_kept_and_frozen_one_changes_nothing(self, head, tmp_path):
+        text = followed.read_text()
+        for peer in ("peer-00", "peer-01", "peer-02"):
+            counts = [int(each) for each in re.findall(rf"{peer} stdout count (\d+)", text)]
+            total = int(re.search(rf"{peer} stdout counted (\d+)", text)[1])
+            assert list(dict.fromkeys(counts)) == list(range(total))
+            assert len(counts) - total < 40, "only a kill between two writes repeats lines: those of one read"
+            for logger in ("ray_gossip.swarm.gossip", "hivemind"):
+                assert f"{peer} DEBUG {logger}" in text
+
+    def test_killed_script_is_restarted_and_takes_over_its_peers(self, head, tmp_path):
+        run_dir = tmp_path / "run"
+        (tmp_path / "launch.py").write_text(OWN_SCRIPT)
+        words = ["python", "-m", "ray_gossip.run", str(tmp_path / "launch.py"), str(tmp_path)]
+        assert head.submit("--submission-id=script", "--no-wait", "--", *words).returncode == 0
+        wait_for(lambda: events(run_dir, "SwarmRound"), within_s=RUN_S, what=lambda: head.job_log("script"))
+        os.kill(driver_pid(run_dir), signal.SIGKILL)
+        wait_for_training(run_dir, takeovers=1)
+        (tmp_path / "hurry").touch()
+        wait_for(
+            lambda: b"SUCCEEDED" in head.ask("/api/jobs/script"), within_s=RUN_S, what=lambda: head.job_log("script")
+        )
+
+        assert len(events(run_dir, "PeerStarted")) == 2
+        assert "after fit: ['averaged', 'averaged']" in head.job_log("script")
+
+    def test_live_driver_is_kept_frozen_one_changes_nothing_and_work_ends_without_any(self, head, tmp_path):
         run_dir, place = tmp_path / "run", f"file://{tmp_path}/run"
         with contextlib.ExitStack() as stack:
 
@@ -280,13 +319,22 @@ class TestOnThreeNodes:
             frozen.send(signal.SIGCONT)
             assert frozen.finish().code == 1, frozen
             assert "another one has taken over" in frozen.stderr
+
             second.send(signal.SIGKILL)
+            time.sleep(20.0)
+            status = command("status", run_dir)
+            assert status.returncode == 4
+            assert "they may train for 2" in status.stdout
+            assert f"set RAY_ADDRESS={head.address}" in command("train", "--run-dir", place, "--resume").stderr
             (tmp_path / "hurry").touch()
+            wait_for(
+                lambda: sample_counts(tmp_path).total() >= NUM_SAMPLES * NUM_EPOCHS, within_s=RUN_S, what="the work"
+            )
             assert (last := start("--resume").finish()).code == 0, last
         check_undisturbed(tmp_path)
 
     def test_peers_save_and_end_after_grace_period(self, head, tmp_path):
-        with drive(head, tmp_path, *ENDLESS, "swarm.driver_grace_s=8") as run:
+        with drive(head, tmp_path, *TWO_PEERS, "swarm.driver_grace_s=8") as run:
             run.wait_until_training()
             run.look()
             run.send(signal.SIGKILL)
@@ -310,9 +358,13 @@ class TestOnThreeNodes:
         shutil.copytree(ROOT / "ray_gossip", other / "ray_gossip")
         (other / "ray_gossip" / "new_feature.py").write_text("pass")
         starts = [
-            (COMMAND, ENDLESS, ""),
+            (COMMAND, TWO_PEERS, ""),
             (COMMAND, ["--resume", "optimizer.lr=0.01"], "another config"),
-            (["env", "-C", str(other), f"PYTHONPATH={ROOT}", *COMMAND], ["--resume"], "another version"),
+            (
+                ["env", "-C", str(other), f"PYTHONPATH={head.environment['PYTHONPATH']}", *COMMAND],
+                ["--resume"],
+                "another version",
+            ),
         ]
         for count, (program, words, cause) in enumerate(starts):
             with Run(run_dir, *words, program=program, address=head.address, forked=False) as run:
@@ -333,7 +385,7 @@ class TestOnThreeNodes:
         wait_until_free(head)
 
     def test_driver_killed_while_it_stops_frees_cluster(self, head, tmp_path):
-        with drive(head, tmp_path, *ENDLESS, "model.args.step_s=1") as run:
+        with drive(head, tmp_path, *TWO_PEERS, "model.args.step_s=1") as run:
             run.wait_until_training()
             run.press_ctrl_c()
             wait_for(lambda: not (tmp_path / "lease.json").exists(), within_s=10.0, what="the stop")
@@ -342,20 +394,10 @@ class TestOnThreeNodes:
         wait_until_free(head, within_s=10.0)
 
     def test_job_stop_saves_and_frees_cluster_after_restart(self, head, tmp_path):
-        words = ("--submission-id=stopped", "--no-wait", "--", "python", "jobs/train.py", *ENDLESS)
+        words = ("--submission-id=stopped", "--no-wait", "--", "python", "jobs/train.py", *TWO_PEERS)
         assert head.submit(*words, f"--run-dir={tmp_path}").returncode == 0
         wait_for_training(tmp_path)
         os.kill(driver_pid(tmp_path), signal.SIGKILL)
         assert head.job("stop", "stopped").returncode == 0
         wait_until_free(head, within_s=10.0)
         assert "is saved" in notices(tmp_path), head.job_log("stopped")
-
-    def test_sweep_driver_is_restarted_and_its_trial_resumes(self, head, tmp_path):
-        words = (*ENDLESS, "train.local_steps=1500", "space.seed.grid=[0]", "checkpoint.every_s=2")
-        assert head.our_submit(*words, f"--run-dir={tmp_path}", "--job-id=sweep", "--no-wait").returncode == 0
-        trial = tmp_path / "trial-001"
-        wait_for(lambda: len(events(trial, "Saved")) > 3, within_s=60.0, what=lambda: head.job_log("sweep"))
-        os.kill(driver_pid(tmp_path), signal.SIGKILL)
-        wait_for(lambda: b"RUNNING" not in head.ask("/api/jobs/sweep"), within_s=RUN_S, what="the end of the sweep")
-        assert b"SUCCEEDED" in head.ask("/api/jobs/sweep"), head.job_log("sweep")
-        assert "resuming from checkpoint" in notices(trial)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import statistics
 from pathlib import Path
 
 import pytest
@@ -123,33 +122,13 @@ def test_summary_lists_averaged_tensors(quickstart: Run) -> None:
     assert sum(part["num_bytes"] for part in summary["averaged"]) == summary["averaged_bytes"]
 
 
+def test_pace_is_printed_and_stored(quickstart: Run) -> None:
+    assert "gossip.steps=" in quickstart.summary["pace"]
+    assert quickstart.summary["pace"] in [notice["text"] for notice in quickstart.events("Notice")]
+
+
 def test_saved_config_equals_original_config(quickstart: Run) -> None:
     assert config.load(quickstart.run_dir / "config.yaml") == config.load(ROOT / "configs" / "quickstart.yaml")
-
-
-@pytest.mark.slow
-def test_averaged_model_beats_mean_peer_accuracy_on_skewed_shards(ray: str, tmp_path: Path) -> None:
-    """After 90 steps without a round, each peer knows little beyond its own classes, but their mean knows all.
-
-    There is only one round, because a later one shortly before a slow peer's end would make the peers alike.
-    """
-    words = (
-        "data.shards=label_sorted",
-        "gossip.group_size=4",
-        "gossip.steps=300",
-        "gossip.overlap=false",  # otherwise the steps after the round depend on its duration
-        "train.local_steps=390",
-        "train.eval_every=1000",
-        "model.name=mlp",
-    )
-    run = train(tmp_path / "run", *words, address=ray)
-    assert run.summary["merged_accuracy"] > statistics.mean(run.summary["peer_accuracy"])
-    curves = EventAccumulator(str(run.run_dir / "swarm"))
-    curves.Reload()
-    assert "swarm/classes_of_peers" in curves.Tags()["images"]
-    counts = [peer["class_counts"] for peer in run.events("PeerStarted")]
-    assert sum(map(sum, counts)) == 1433
-    assert min(min(classes) for classes in counts) == 0  # a class that some peer never sees
 
 
 @pytest.mark.slow

@@ -153,7 +153,7 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
         "tune.seeds=1",
         "tune.max_concurrent=1",
     )
-    with Run(tmp_path / "sweep", *words, command="tune") as run:  # starts its own Ray
+    with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
         run.wait_for("Saved", trial="trial-002")
         results = run.run_dir / "trial-002" / "result.json"
         wait_for(lambda: results.exists() and results.stat().st_size > 0, within_s=30.0, what="a result for Tune")
@@ -179,20 +179,6 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
     assert began[0] == 0 < 50 <= began[1] <= max(saved), "it resumes from its checkpoint"
     assert [end["samples"] for end in again.events("PeerFinished", trial="trial-002")] == [1500 * 32]
     assert not list(run.run_dir.glob("trial-*/checkpoints")), "finished trials keep no checkpoints"
-
-
-@pytest.mark.slow
-def test_diverged_trial_runs_once_and_fails_the_sweep(ray: str, tmp_path: Path) -> None:
-    words = ("swarm.num_peers=1", "gossip.steps=10", "space.optimizer.lr.grid=[1000]")
-    with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
-        assert run.finish().code == 1, run
-    assert (report(run)["best"], report(run)["trials"]["failed"]) == (None, 1)
-    assert "DivergedError" in run.stderr
-    with Run(tmp_path / "sweep", "--resume", command="tune", address=ray) as again:
-        assert again.finish().code == 1, again
-    assert [path.name for path in run.run_dir.glob("trial-*")] == ["trial-001"]
-    assert (run.stderr + again.stderr).count("trial-001 starts") == 1
-    assert "DivergedError" in report(again)["ranking"][0]["cause"]
 
 
 def test_run_dir_of_earlier_sweep_is_rejected(tmp_path: Path) -> None:

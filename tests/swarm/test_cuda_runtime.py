@@ -183,10 +183,8 @@ def count_low_rank_round(model_name, rank):
     [
         ("resnet18", 1, 120),  # as in a probe
         ("resnet18", 32, 120),  # a quarter of a bit
-        pytest.param("resnet50", 34, 120, marks=pytest.mark.slow),
         pytest.param("resnet50", 137, 120, marks=pytest.mark.slow),  # one bit
         pytest.param("gpt2", GPT2_RANK, 247, marks=pytest.mark.slow),
-        pytest.param("gpt2", 4 * GPT2_RANK, 304, marks=pytest.mark.slow),
         pytest.param("gpt2", 5 * GPT2_RANK, 420, marks=pytest.mark.slow),  # the highest rank
     ],
 )

@@ -297,7 +297,7 @@ def compare_calls(rank, seeds):
         model.peer.leave()
 
 
-@pytest.mark.search(0, pytest.param(1, marks=pytest.mark.slow))
+@pytest.mark.search(0)
 @pytest.mark.parametrize("machines", [(2,), pytest.param((2, 2), marks=pytest.mark.slow)])
 def test_script_with_drawn_calls_has_weights_and_buffers_of_ddp(seed, machines):
     first = 4 * (3 * seed + sum(machines) - 2)  # each job runs four scripts of its own

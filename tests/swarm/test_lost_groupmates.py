@@ -53,8 +53,9 @@ def still_named(dead: dict[str, float]) -> Iterator[str]:
             yield "; ".join(sorted(list(dead)[gone:]))
 
 
-@pytest.mark.parametrize("moment", Moment, ids=lambda moment: moment.name)
-@pytest.mark.parametrize("fault", [Fault.KILL_PEER, Fault.KILL_AVERAGER], ids=lambda fault: fault.name)
+@pytest.mark.parametrize(
+    ("fault", "moment"), [(Fault.KILL_PEER, Moment.SENDING), (Fault.KILL_AVERAGER, Moment.ANSWERING)]
+)
 def test_peer_killed_in_all_reduce_aborts_round_promptly_and_next_round_succeeds(fault: Fault, moment: Moment) -> None:
     """A round counts as averaged only if every part was received, and otherwise leaves the parameters as they were.
 

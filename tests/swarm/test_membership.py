@@ -233,8 +233,7 @@ def test_averaging_converges_and_preserves_mean_across_schedules_and_compression
             for num_peers, others in (
                 (4, ("gossip.group_size=16", "gossip.alpha=0.5", "gossip.compression=fp16")),  # one group, one stage
                 (3, ("gossip.group_size=2", "gossip.alpha=0.5")),  # no grid
-                (4, ("gossip.group_size=2", "gossip.weight_by_samples=true")),
-                (4, ("gossip.group_size=2", "gossip.outer=nesterov")),
+                (4, ("gossip.group_size=2", "gossip.weight_by_samples=true", "gossip.outer=nesterov")),
             )
         ),
     ],

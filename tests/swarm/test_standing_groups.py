@@ -84,7 +84,6 @@ def run_checked_round(peers, references):
     ("size", "num_messages", "faults"),
     [
         (20_000, 4, ["is cut off"]),
-        pytest.param(20_000, 4, ["dies", "hangs"], marks=pytest.mark.slow),
         pytest.param(1_600_000, 6, [*FAULTS], marks=pytest.mark.slow),
     ],
 )

@@ -200,7 +200,7 @@ def run_hugging_face(script, folder, *, shares_work):
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
-@pytest.mark.search
+@pytest.mark.search(0)
 @pytest.mark.parametrize("run", [run_lightning, run_hugging_face])
 def test_script_observes_same_hooks_batches_errors_and_rates(run, seed, num_workers, tmp_path):
     plain, shared = Script(seed, num_workers), Script(seed, num_workers)

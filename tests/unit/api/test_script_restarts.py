@@ -1,4 +1,4 @@
-"""`python -m ray_gossip.run` without Ray. `tests/job/test_script_job.py` has real peers."""
+"""`python -m ray_gossip.run` without Ray. `tests/job/test_takeover.py` has real peers."""
 
 import subprocess
 import sys

@@ -29,7 +29,7 @@ TORCHVISION_OPTIONS = {
 
 
 def smallest_of_torchvision_families():
-    names = torchvision.models.list_models(torchvision.models)
+    names = torchvision.models.list_models(torchvision.models, exclude="vgg*")  # as AlexNet, but far larger
     names.sort(key=lambda name: -get_model_weights(name).DEFAULT.meta["num_params"])
     return sorted({get_model_builder(name).__module__: f"torchvision/{name}" for name in names}.values())
 

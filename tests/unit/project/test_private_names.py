@@ -108,7 +108,7 @@ USES = [
     Use("Run.log", "_timestamp", "unit/telemetry/outputs/test_trackers.py"),
     # Python 3.11
     Use("multiprocessing", "_Popen _after_fork", HIVEMIND_TESTS),
-    Use("atexit", "_run_exitfuncs", "job/test_script_job.py"),
+    Use("atexit", "_run_exitfuncs", "job/test_takeover.py"),
 ]
 
 

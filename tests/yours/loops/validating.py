@@ -20,10 +20,8 @@ def train_loop(config):
         wrapped(batch).square().mean().backward()
         optimizer.step()
         peer.checkpoint()
-        if peer.local_step == 10 and config["phase"] != "training":
-            validate(model, peer, config)
         if peer.local_step == 10:
-            Path(config["folder"], f"ready-{peer.peer_index}").touch()
+            validate(model, peer, config)
 
 
 def validate(model, peer, config):

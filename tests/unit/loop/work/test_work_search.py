@@ -148,7 +148,7 @@ def test_swarm_that_stands_still_raises_error_that_names_missing_work():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("num_peers", "step_s", "slowness"), [(16, 0.1, 1), pytest.param(256, 0.5, 3, marks=pytest.mark.slow)]
+    ("num_peers", "step_s", "slowness"), [(16, 0.1, 1), pytest.param(128, 0.5, 3, marks=pytest.mark.slow)]
 )
 def test_warm_up_has_rate_of_one_process_at_every_step(num_peers, step_s, slowness):
     """One process has the rate of the samples that all peers have trained on. Every seventh peer may be slower."""

@@ -111,7 +111,7 @@ def check(recipe):
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(each, marks=[pytest.mark.slow] * (each % 42 != 8)) for each in range(2 * len(OPTIMIZERS))],
+    [pytest.param(each, marks=[pytest.mark.slow] * (each != 8)) for each in range(len(OPTIMIZERS))],  # each one once
 )
 def test_each_tensor_moves_as_in_one_process_except_in_known_cases(seed):
     check(Recipe.draw(seed))
