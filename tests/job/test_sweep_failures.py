@@ -33,7 +33,7 @@ time.sleep(300)
 
 def test_broken_model_ends_the_sweep_and_a_resume_runs_the_mended_one(ray, tmp_path):
     (tmp_path / "broken.py").write_text(MODEL.format(63))
-    words = (*SHORT, "space.optimizer.lr.grid=[0.01, 0.03, 0.1]", "model.factory=broken:build")
+    words = (*SHORT, RATES, "space.data.batch_size.grid=[8, 16]", "model.factory=broken:build")
     with Run(tmp_path / "sweep", *words, f"module_path={tmp_path}", command="tune", address=ray) as run:
         assert run.finish(within_s=200).code == 1, run
     assert run.stderr.count(" starts: ") == 2
@@ -42,7 +42,7 @@ def test_broken_model_ends_the_sweep_and_a_resume_runs_the_mended_one(ray, tmp_p
     (tmp_path / "broken.py").write_text(MODEL.format("8 * 8"))
     with Run(run.run_dir, "--resume", command="tune", address=ray) as resumed:
         assert resumed.finish(within_s=200).code == 0, resumed
-    assert json.loads(resumed.stdout.splitlines()[-1])["trials"]["finished"] == 3
+    assert json.loads(resumed.stdout.splitlines()[-1])["trials"]["finished"] == 4
 
 
 def test_sweep_says_what_it_waits_for_and_ends_after_queue_s(ray, tmp_path):
