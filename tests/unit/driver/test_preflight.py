@@ -184,7 +184,7 @@ def test_local_bf16_run_is_rejected_without_gpu_support(has_bfloat16, tmp_path, 
     (tmp_path / "sitecustomize.py").write_text(f"import torch\ntorch.sim.has_bfloat16 = {has_bfloat16}\n")
     (tmp_path / "nvidia-smi").touch(mode=0o755)  # so the machine may have GPUs
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setenv("PYTHONPATH", simulated_device.environment()["PYTHONPATH"] + os.pathsep + str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path) + os.pathsep + simulated_device.environment()["PYTHONPATH"])
     config = load(None, ["swarm.num_peers=2", "swarm.gpus_per_peer=1", "train.precision=bf16"])
     errors = [str(finding.error) for finding in check_configs([config], address=None)]
     assert len(errors) == (0 if has_bfloat16 else 1)
