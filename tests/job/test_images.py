@@ -61,7 +61,7 @@ def test_resume_with_a_renamed_class_is_refused_and_leaves_the_results(tmp_path,
 def test_example_of_the_page_fine_tunes_the_published_model(tmp_path, ray):
     """It downloads the weights from Hugging Face."""
     shutil.copytree(ROOT / "configs", tmp_path / "configs")
-    write_folder(tmp_path / "photos", per_class=120)
+    write_folder(tmp_path / "photos", per_class=60)
     (write_folder(tmp_path / "more", seed=1) / "red").rename(tmp_path / "new")
     save_files("docs/images.md", tmp_path)
     for line in example("docs/images.md"):

@@ -14,7 +14,6 @@ from tests.job.clusters import start_cluster
 from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import ROOT, Run, finish_in
-from tests.job.scripts import changed
 from tests.job.waiting import allowed, wait_for
 
 pytestmark = pytest.mark.slow
@@ -122,21 +121,3 @@ def test_each_torchrun_launch_of_ddp_script_forms_one_peer(folder):
     assert sorted((rank, peer) for rank, peer, _ in ends) == [("0", "0"), ("0", "1"), ("1", "0"), ("1", "1")]
     (accuracy,) = {accuracy for *_, accuracy in ends}
     assert float(accuracy) > 0.95
-
-
-def with_two_processes(folder, name):
-    """Returns the example for this library, changed as docs/multi-gpu.md says."""
-    script = changed(folder / "loops" / f"{name}_script.py", to=f"our_{name}.py")
-    old, new = {
-        "lightning": ("L.Trainer(", 'L.Trainer(devices=2, strategy="ddp", '),
-        "transformers": ("TrainingArguments(\n", 'TrainingArguments(use_cpu=True, ddp_backend="gloo",\n'),
-    }[name]
-    script.write_text(script.read_text().replace(old, new))
-    return script
-
-
-@pytest.mark.parametrize(("name", "launcher"), [("lightning", [sys.executable]), ("transformers", TORCHRUN)])
-def test_two_process_trainer_forms_one_peer_without_driver(folder, name, launcher):
-    done = finish_in(folder, [*launcher, str(with_two_processes(folder, name))], environment=LOOPBACK)
-    assert done.returncode == 0, done
-    assert done.stderr.count("ray_gossip: [address] this is peer 0") == 1

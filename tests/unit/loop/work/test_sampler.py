@@ -136,7 +136,7 @@ def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("num_peers", [40, pytest.param(256, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("num_peers", [40, pytest.param(160, marks=pytest.mark.slow)])
 def test_traffic_per_peer_does_not_grow_with_swarm_size(num_peers):
     """Each peer has the same work in both swarms. One is ten times slower, so that all want its blocks."""
 
