@@ -1,6 +1,6 @@
 """The README and the pages in docs/, with the commands and files that they show.
 
-`test_documented_commands.py` parses every command. `tests/job/test_pages.py` also runs each one as written,
+`test_documented_commands.py` parses every command. `tests/job/test_pages.py` also runs each one, some shortened,
 except for `make`, `source`, and those with a comment that begins with "needs", on their line or at the top of their
 block. Of these, it runs the examples and the commands for a cluster, with stand-ins for what they need.
 """
@@ -35,7 +35,7 @@ class Command(NamedTuple):
     page: str
     heading: str
     line: str  # without its comment
-    is_run: bool  # as written, by tests/job/test_pages.py
+    is_run: bool  # by tests/job/test_pages.py
 
 
 def blocks(*languages: str) -> Iterator[Block]:
