@@ -47,8 +47,8 @@ test-more: setup ## the rest of what every change must pass: each feature once; 
 	$(MAKE) unit WHICH="thorough and not slow"
 	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 80 minutes on two cores
-	$(MAKE) --jobs=1 --keep-going job swarm unit WHICH=slow
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 72 minutes on two cores
+	$(MAKE) --jobs=1 --keep-going job swarm unit WHICH=slow WORKERS=$(or $(WORKERS),3)
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
 DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)

@@ -4,12 +4,13 @@ import json
 
 import pytest
 
+from tests.job.networks import PACED
 from tests.job.runs import Run
 from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-WORDS = ("gossip.average=gradients", "optimizer.name=AdamW", "train.eval_every=100")
+WORDS = (*PACED, "model.args.step_s=0.1", "gossip.average=gradients", "optimizer.name=AdamW", "train.eval_every=20")
 LOOP = """
 import ray_gossip, torch
 
@@ -27,7 +28,7 @@ def main(config):
 
 
 def test_killed_peer_is_replaced_and_all_hold_one_model(ray, tmp_path):
-    plan = "faults.plan=[{kind: kill, peer: 0, at_round: 100}, {kind: drop, peer: 1, at_round: 300, for_s: 3}]"
+    plan = "faults.plan=[{kind: kill, peer: 0, at_round: 20}, {kind: drop, peer: 1, at_round: 100, for_s: 3}]"
     with Run(tmp_path, *WORDS, "swarm.num_peers=3", "train.steps=1000000", plan, address=ray) as run:
         (replacement,) = run.wait_for("PeerStarted", count=4)[3:]
         is_later = lambda each: each["peer_index"] == 0 and each["wall_time"] > replacement["wall_time"]  # noqa: E731

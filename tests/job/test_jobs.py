@@ -234,38 +234,17 @@ def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head,
     assert curves.Scalars("train/loss")[-1].step > curves.Scalars("train/loss")[0].step
 
 
-@pytest.fixture(scope="module")
-def finished_run(head: Head, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder on the cluster of a short job with the ID `a`."""
-    there, laptop = tmp_path_factory.mktemp("cluster") / "größe 1", tmp_path_factory.mktemp("laptop")
-    words = ("swarm.num_peers=2", "train.local_steps=20", f"--run-dir={there}", "--job-id=a")
-    done = head.our_submit(*words, folder=laptop)
+def test_submitted_job_trains_and_its_model_is_fetched(head: Head, tmp_path: Path) -> None:
+    there, laptop = tmp_path / "größe 1", tmp_path / "laptop"
+    laptop.mkdir()
+    done = head.our_submit(
+        "swarm.num_peers=2", "train.local_steps=20", f"--run-dir={there}", "--job-id=a", folder=laptop
+    )
     assert done.returncode == 0, done
-    return there
 
-
-def test_submitted_job_trains_and_its_model_is_fetched(head: Head, finished_run: Path, tmp_path: Path) -> None:
-    done = finish_in(tmp_path, [*COMMAND, "fetch", "a", f"--address={head.dashboard}"], environment=head.environment)
+    done = finish_in(laptop, [*COMMAND, "fetch", "a", f"--address={head.dashboard}"], environment=head.environment)
     assert done.returncode == 0, done
-    assert filecmp.cmp(finished_run / "model.pt", tmp_path / "runs" / finished_run.name / "model.pt", shallow=False)
-
-
-@pytest.mark.slow
-def test_fetch_copies_a_folder_of_the_cluster(head: Head, finished_run: Path, tmp_path: Path) -> None:
-    there, laptop = finished_run, tmp_path
-    (there / "large").write_bytes(random.randbytes(50_000_000))
-
-    def run(*words: str) -> subprocess.CompletedProcess[str]:
-        return finish_in(laptop, [*COMMAND, *words, f"--address={head.dashboard}"], environment=head.environment)
-
-    assert (done := run("fetch", "a")).returncode == 0, done
-    copy = laptop / "runs" / there.name
-    for file in (there / "model.pt", there / "large", *there.glob("swarm/*")):
-        assert filecmp.cmp(file, copy / file.relative_to(there), shallow=False)
-    assert not (copy / "checkpoints").exists()
-    assert len(json.loads(run("status", "a", str(there), "--json").stdout)["runs"]) == 2
-    error = f"ray-gossip: on the cluster: {laptop} holds no run and no sweep: name the --run-dir of one\n"
-    assert run("fetch", str(laptop)).stderr == error
+    assert filecmp.cmp(there / "model.pt", laptop / "runs" / there.name / "model.pt", shallow=False)
 
 
 @pytest.mark.slow
@@ -287,7 +266,11 @@ def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_pat
     (step,) = re.findall(r"checkpoint (\d+) is saved", stopped)
     assert "tensorboard" not in stopped, "the laptop does not see that folder"
 
+    (there / "large").write_bytes(random.randbytes(50_000_000))
     exported = paste("checkpoints", paste("fetch", stopped))
+    for file in (there / "large", *there.glob("swarm/*")):
+        assert filecmp.cmp(file, laptop / "runs" / there.name / file.relative_to(there), shallow=False)
+    assert not (laptop / "runs" / there.name / "checkpoints").exists()
     assert exported == f"model.pt: the model of checkpoint {step}, the mean of 2 peers\n"
     assert (laptop / "model.pt").stat().st_size
 
@@ -322,6 +305,13 @@ def test_submit_forwards_exit_code_and_error_of_failed_job(head: Head, tmp_path:
     done = head.our_submit("swarm.num_peers=600", f"--run-dir={tmp_path}")
     assert done.returncode == 2, done
     assert "needs 150 CPUs but the cluster has 8" in done.stdout
+
+
+@pytest.mark.slow
+def test_fetch_forwards_the_error_of_the_cluster(head: Head, tmp_path: Path) -> None:
+    command = [*COMMAND, "fetch", str(tmp_path), f"--address={head.dashboard}"]
+    error = f"ray-gossip: on the cluster: {tmp_path} holds no run and no sweep: name the --run-dir of one\n"
+    assert finish_in(tmp_path, command, environment=head.environment).stderr == error
 
 
 @pytest.mark.slow

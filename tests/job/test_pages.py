@@ -37,6 +37,8 @@ pytestmark = pytest.mark.slow
 
 LONG = ("ray-gossip train", "ray-gossip tune", "ray-gossip chaos", "tensorboard")
 SHORT = {  # exceptions, which run to their end, with these overrides
+    "ray-gossip tune random.yaml gossip.steps=auto": "--dry-run",
+    "ray-gossip tune config.yaml space.train.loop_args.lr.grid='[0.01, 0.1]' tune.objectives=max:accuracy": "--dry-run",
     "ray-gossip train config.yaml": "swarm.num_peers=2",
     "ray-gossip train mine.yaml": "swarm.num_peers=2",
     "ray-gossip train gossip.average=gradients data.shards=label_sorted": "swarm.num_peers=2 train.local_steps=40",

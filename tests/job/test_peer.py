@@ -19,7 +19,7 @@ from tests.job.processes import family, wait_until_gone
 from tests.job.runs import COMMAND, Run, finish
 from tests.job.waiting import allowed, wait_for
 
-ENDLESS = "train.local_steps=1000000"
+MANY_STEPS = "train.local_steps=1000000"
 JOIN_S = 60.0
 STOP_S = 15.0
 LOST_S = 30.0  # a silent member is declared dead after 10 s
@@ -92,7 +92,7 @@ def wait_until_mixed(guest: Run, swarm: Run) -> int:
 def test_driver_reports_external_peers_joining_leaving_and_dying(ray: str, tmp_path: Path) -> None:
     """All on one machine, where groups are local: so all of them meet in one."""
     local = ("gossip.schedule=local", "gossip.cross_every=100000")
-    words = (*PACED, "model.args.step_s=0.1", "swarm.num_peers=2", *local, "train.eval_every=50", ENDLESS)
+    words = (*PACED, "model.args.step_s=0.1", "swarm.num_peers=2", *local, "train.eval_every=50", MANY_STEPS)
     with Run(tmp_path / "ray", *words, address=ray) as swarm:
         swarm.wait_until_training()
         (told,) = (n["text"] for n in swarm.events("Notice") if "--initial_peer" in n["text"])
@@ -163,14 +163,14 @@ def test_invalid_peer_option_prints_one_line_error(words: list[str], line: str) 
 def test_peer_with_wrong_config_or_secret_is_rejected_with_suggested_fix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with Run(tmp_path / "first", "train.eval_every=1000000", ENDLESS, command="peer") as first:
+    with Run(tmp_path / "first", "train.eval_every=1000000", MANY_STEPS, command="peer") as first:
         address = address_of(first)
-        done = finish("peer", ENDLESS, "model.name=mlp", "gossip.group_size=3", "--initial_peer", address)
+        done = finish("peer", MANY_STEPS, "model.name=mlp", "gossip.group_size=3", "--initial_peer", address)
         assert done.returncode == 2, done
         (answer,) = done.stderr.splitlines()
         assert answer.endswith("give gossip.group_size=16 model.name=cnn")
         monkeypatch.setenv(TEXT, secrets.token_hex(32))
-        done = finish("peer", ENDLESS, "--initial_peer", address)
+        done = finish("peer", MANY_STEPS, "--initial_peer", address)
         assert done.returncode == 1, done
         (answer,) = done.stderr.splitlines()
         assert "refused this one, its secret is not that of this run; copy the file" in answer

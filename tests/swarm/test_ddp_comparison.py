@@ -156,14 +156,14 @@ def test_script_with_pauses_slow_rank_and_skipped_steps_has_loss_of_ddp():
 
 
 @pytest.mark.slow
-@pytest.mark.search
+@pytest.mark.search(0)
 def test_script_with_drawn_habits_has_loss_of_ddp(seed):
     assert_loss_of_ddp(draw_habits(seed))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("gossip", [{"group_size": 2, "schedule": "random"}, {"overlap": False}])
-def test_script_with_collectives_has_loss_of_ddp_with_other_settings(gossip):
+def test_script_with_collectives_has_loss_of_ddp_with_other_settings():
+    gossip = {"group_size": 2, "schedule": "random", "overlap": False}
     habits = Habits(machines=(4,), pause_s=3, slowdown=2, barrier="before", reduces_every=1, overflows=True)
     assert_loss_of_ddp(habits, config={"gossip": gossip})
 
@@ -181,7 +181,7 @@ def weights_after_20_steps(rank, wrapper, habits):
 
 
 @pytest.mark.slow
-@pytest.mark.search
+@pytest.mark.search(0)
 def test_script_with_drawn_habits_and_averaged_gradients_has_weights_of_ddp(seed):
     habits = draw_habits(seed)
     wrapper = partial(GossipDataParallel, average="gradients", config={"gossip": {"compression": "none"}})

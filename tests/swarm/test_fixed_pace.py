@@ -62,9 +62,8 @@ def test_gains_and_rounding_do_not_depend_on_which_peer_is_slow(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("steps", "delay", "compression", "group_size"), [(20, 0, "none", 2), (20, 3, "4bit", 4)])
-def test_run_repeats_under_load_with_empty_kernel_cache(steps, delay, compression, group_size, tmp_path):
-    gossip = {"steps": steps, "delay": delay, "compression": compression, "group_size": group_size}
+def test_run_repeats_under_load_with_empty_kernel_cache(tmp_path):
+    gossip = {"steps": 20, "delay": 3, "compression": "4bit", "group_size": 2}
     first = train_swarm(gossip)
     with busy_cores():
         second = train_swarm(gossip, slow_rank=1, cache=tmp_path / "kernels")

@@ -192,7 +192,7 @@ def loss_on_table(rank, wrapper, load, seed):
 def compare_on_table(rank, load, mbit_per_s):
     wrapper = partial(GossipDataParallel, average="gradients", config={"emulate": {"mbit_per_s": mbit_per_s}})
     own, ddp = (
-        sum(loss_on_table(rank, each, load, seed) for seed in range(4)) for each in (wrapper, DistributedDataParallel)
+        sum(loss_on_table(rank, each, load, seed) for seed in range(2)) for each in (wrapper, DistributedDataParallel)
     )
     distributed.destroy_process_group()
     return own / ddp

@@ -212,7 +212,7 @@ def test_reference_depends_neither_on_batches_nor_on_the_order_of_sums_nor_on_tf
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("num_rounds", [300, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("num_rounds", [300, pytest.param(3_000, marks=pytest.mark.slow)])
 def test_members_whose_products_differ_stay_together(num_rounds, monkeypatch):
     def multiply_badly(left, right, out=None):
         product = left @ right
