@@ -24,7 +24,7 @@ TRACKERS := .venv/.trackers
 
 PYTEST = $(BIN)/python -m pytest -m "$(WHICH)" --dist loadscope --durations=10
 QUICK_SWARM := tests/swarm/test_loop.py
-QUICK_JOB := tests/job/test_jobs.py tests/job/test_tune.py
+QUICK_JOB := tests/job/test_jobs.py
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test test-more test-slow test-gpu reference lint format unit swarm job versions oldest newest audit search bench docs constraints clean
@@ -38,17 +38,17 @@ demo: $(READY) ## train a swarm of four peers on this machine, in about a minute
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
 # The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
-test: setup ## lint, types, the fast unit tests, and a real swarm, job and sweep; a few minutes
-	$(MAKE) --jobs=2 lint unit WHICH="not slow and not thorough"
+test: setup ## lint, types, the fast unit tests, and a real swarm and job; a few minutes
+	$(MAKE) --jobs=2 lint unit WHICH="not slow and not thorough" WORKERS=$(or $(WORKERS),2)
 	$(PYTEST) $(QUICK_SWARM) -n 0 $(ARGS)
-	$(PYTEST) $(QUICK_JOB) -n $(or $(WORKERS),2) $(ARGS)
+	$(PYTEST) $(QUICK_JOB) -n 0 $(ARGS)
 
 test-more: setup ## the rest of what every change must pass: each feature once; 12 minutes on two cores
 	$(MAKE) unit WHICH="thorough and not slow"
 	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 72 minutes on two cores
-	$(MAKE) --jobs=1 --keep-going job swarm unit WHICH=slow WORKERS=$(or $(WORKERS),3)
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 70 minutes on two cores
+	$(MAKE) --jobs=1 --keep-going job swarm unit WHICH=slow
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
 DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)
@@ -77,7 +77,6 @@ format: setup ## let ruff lay out the code, and fix what it can
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix
 
-unit: WORKERS ?= 2
 unit: ## tests without peers and without Ray
 swarm: ## tests on real hivemind peers
 job: ## tests on real Ray, through the command line

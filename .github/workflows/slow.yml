@@ -20,6 +20,14 @@ jobs:
       - uses: actions/checkout@v4
       - run: make ${{ matrix.tier }} WHICH=slow
 
+  # The GPU check must work before anybody spends GPU time on it.
+  simulated-gpu:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: make test-gpu DEVICE=simulated
+
   search:
     runs-on: ubuntu-latest
     timeout-minutes: 180

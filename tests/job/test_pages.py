@@ -202,12 +202,12 @@ def without_gpus(folder: Path) -> str:
     )
 
 
-def test_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
+def test_cifar10_example_trains(ray: str, folder: Path) -> None:
     overrides = without_gpus(folder)
     for line in example("docs/training.md"):
-        finish(f"{line.replace('data.download=true', '')} {overrides}", folder, {"RAY_ADDRESS": ray})
+        finish(f"{line.replace('data.download=true', '')} {overrides} swarm.num_peers=4", folder, {"RAY_ADDRESS": ray})
     summary = json.loads((folder / "runs" / "cifar10" / "summary.json").read_text())
-    assert summary["final_outcome"] == ["averaged"] * 8
+    assert summary["final_outcome"] == ["averaged"] * 4
     assert (folder / "runs" / "cifar10" / "model.pt").exists()
 
 

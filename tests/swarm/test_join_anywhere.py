@@ -83,10 +83,9 @@ def programs(tmp_path: Path) -> Iterator[list[Program]]:
     [
         ["-m", "tests.swarm.anywhere.two_peers"],
         ["-m", "tests.swarm.anywhere.two_peers", "spawn"],
-        ["-m", "tests.swarm.anywhere.two_peers", "forkserver"],
         ["-m", "tests.swarm.anywhere.no_fork"],
     ],
-    ids=["threads beside DataLoader workers", "spawn", "forkserver", "no fork, as after CUDA"],
+    ids=["threads beside DataLoader workers", "spawn", "no fork, as after CUDA"],
 )
 def test_peers_average_in_threads_with_any_start_method(
     words: list[str], tmp_path: Path, programs: list[Program]

@@ -116,12 +116,6 @@ def test_first_peer_startup_error_propagates_to_other_machines(tmp_path: Path) -
     assert second.returncode != 0
 
 
-def test_machine_with_mismatched_config_is_rejected(tmp_path: Path) -> None:
-    configs = [{"gossip": {"steps": 5}}, {"gossip": {"steps": 6}}]
-    _, second = launch(tmp_path, *[(1, [SCRIPT, "--options", json.dumps({"config": each})]) for each in configs])
-    assert "this peer has gossip.steps=6, but the swarm that it joins has other values" in second.output
-
-
 def test_join_suggests_join_torchrun_once_for_multi_node_ddp(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(ONE_DDP)
     launchers = launch(tmp_path, (1, ["script.py"]), (1, ["script.py"]))

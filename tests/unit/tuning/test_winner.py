@@ -93,8 +93,7 @@ def test_report_names_the_right_winner_of_each_condition(seed):
 
 @pytest.mark.slow
 def test_winner_is_right_with_every_kind_of_answer():
-    answers = [answer for seed in range(80) for answer in check_winners(seed)]
-    for kind in (
+    missing = {
         "times sooner than DDP",
         "use DDP",
         "sooner than one machine",
@@ -102,8 +101,13 @@ def test_winner_is_right_with_every_kind_of_answer():
         "comes closest",
         "(only ",
         "is best",
-    ):
-        assert any(kind in answer for answer in answers), kind
+    }
+    for seed in range(80):
+        for answer in check_winners(seed):
+            missing = {kind for kind in missing if kind not in answer}
+        if not missing:
+            break
+    assert not missing
 
 
 @pytest.mark.thorough
