@@ -10,9 +10,10 @@ import pytest
 import torch
 
 from benchmarks.support.real_peers import GossipPeer, start_swarm
+from ray_gossip.swarm.link.commands import Commands
 from ray_gossip.swarm.network.channel import Channel, MessageKind
 from tests.swarm.changed import die, patch_network_processes
-from tests.swarm.swarms import at_one_round, blocking, gossip
+from tests.swarm.swarms import at_one_round, blocking, gossip, wait_until
 
 NUM_PEERS, UPDATE = 3, 0.01
 SOON_S = 8.0  # nobody waits for a deadline
@@ -41,7 +42,12 @@ class UnreliablePeer(GossipPeer):
         planner.choose = choose
 
     def take_step(self):
-        self.network.wait_for_restart(60.0)
+        network = self.network
+        network.wait_for_restart(60.0)
+        if network.has_listened:  # a peer that still catches up would train on without a round
+            wait_until(lambda: network.wait(network.call(Commands.has_caught_up)))
+            assert network.stop_listening(60.0)
+
         noise = torch.Generator().manual_seed(1000 * self.step + self.engine.peer_index)
         self.state.values += UPDATE * torch.randn(len(self.state.values), generator=noise)
         return self.get_values()
