@@ -2,8 +2,7 @@
 forked (`forked.py`), but for those of a test that has nobody to fork them.
 
 `python -m tests.job.clusters '[{"num_cpus": 2}, …]'` prints its address and lives until its standard input ends. For
-each line that it reads, a JSON object, it does something and prints "done": `reserve` bundles, as another job would;
-`drain` a node, by number, as one that is about to be taken away; `kill` one; `add` one.
+each line that it reads, a JSON object, it calls what a method of `Cluster` asks for, and prints the answer as JSON.
 """
 
 from __future__ import annotations
@@ -48,11 +47,15 @@ class Cluster:
         """Take this node away, without notice."""
         self._ask({"kill": node})
 
-    def _ask(self, what: dict[str, Any]) -> None:
+    def names_in_use(self) -> list[str]:
+        """Returns the names of the live actors and placement groups."""
+        return self._ask({"names": None})
+
+    def _ask(self, what: dict[str, Any]) -> Any:
         assert self._process.stdin is not None
         self._process.stdin.write(f"{json.dumps(what)}\n")
         self._process.stdin.flush()
-        assert self._answer() == "done"
+        return json.loads(self._answer())
 
     def _answer(self) -> str:
         assert self._process.stdout is not None
@@ -114,7 +117,7 @@ def _main() -> None:
     import ray
     from ray.cluster_utils import Cluster as RayCluster
     from ray.core.generated.autoscaler_pb2 import DrainNodeReason
-    from ray.util.placement_group import placement_group
+    from ray.util.placement_group import placement_group, placement_group_table
 
     frugal = {"object_store_memory": 80 * 2**20, "include_log_monitor": False}
     workers = {"setup_worker_path": forked.__file__} if forked.WORKERS in os.environ else {}
@@ -132,7 +135,11 @@ def _main() -> None:
         ray.init(address=cluster.address, logging_level="ERROR", log_to_driver=False)
         for line in sys.stdin:
             ((what, argument),) = json.loads(line).items()
-            if what == "reserve":
+            answer = None
+            if what == "names":
+                answer = [actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)]
+                answer += [group["name"] for group in placement_group_table().values() if group["state"] != "REMOVED"]
+            elif what == "reserve":
                 assert placement_group(argument).wait(30)
             elif what == "drain":
                 node_id = cluster.list_all_nodes()[argument].node_id
@@ -143,7 +150,7 @@ def _main() -> None:
                 _started(partial(cluster.add_node, wait=False, **frugal, **workers, **argument))
             elif what == "kill":
                 cluster.remove_node(cluster.list_all_nodes()[argument], allow_graceful=False)
-            print("done", file=answers, flush=True)
+            print(json.dumps(answer), file=answers, flush=True)
     finally:
         ray.shutdown()
         cluster.shutdown()

@@ -86,6 +86,12 @@ class Head:
         logs: str = json.loads(self.ask(f"/api/jobs/{job}/logs"))["logs"]
         return logs
 
+    def names_in_use(self) -> list[str]:
+        """Returns the names of the live actors and placement groups."""
+        lists = [json.loads(self.ask(f"/api/v0/{what}?limit=10000")) for what in ("actors", "placement_groups")]
+        rows = [row for each in lists for row in each["data"]["result"]["result"]]
+        return [row["name"] for row in rows if row["state"] not in ("DEAD", "REMOVED")]
+
     def job(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Runs `ray job`."""
         action, *others = words

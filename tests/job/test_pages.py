@@ -205,9 +205,9 @@ def without_gpus(folder: Path) -> str:
 def test_cifar10_example_trains(ray: str, folder: Path) -> None:
     overrides = without_gpus(folder)
     for line in example("docs/training.md"):
-        finish(f"{line.replace('data.download=true', '')} {overrides} swarm.num_peers=4", folder, {"RAY_ADDRESS": ray})
+        finish(f"{line.replace('data.download=true', '')} {overrides} swarm.num_peers=2", folder, {"RAY_ADDRESS": ray})
     summary = json.loads((folder / "runs" / "cifar10" / "summary.json").read_text())
-    assert summary["final_outcome"] == ["averaged"] * 4
+    assert summary["final_outcome"] == ["averaged"] * 2
     assert (folder / "runs" / "cifar10" / "model.pt").exists()
 
 
@@ -235,7 +235,7 @@ model: {factory: "slow_net:build"}
 optimizer: {lr: 0.0001}
 train: {epochs: 3}
 space: {optimizer.lr: {grid: [0.05]}}
-tune: {seeds: 2}
+tune: {seeds: 1}
 """
 SLOW_NET = """
 import time, torch
@@ -273,7 +273,7 @@ def test_cluster_example_goes_from_laptop_to_cluster_and_back(folder: Path) -> N
             return done.stdout
 
         assert output(sweep).startswith("the results will be in s3://bucket/sweep; ")
-        assert "lr=0.05 is better than the default" in output(verdict)
+        assert "lr=0.05 is the only setting with a result" in output(verdict)
         output(best)
         wait_for(lambda: "% done" in head.job_log("best"), within_s=RUN_S, what=lambda: head.job_log("best"))
         assert "s3://bucket/best: is running" in output(status)

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.job.forked import COMMANDS, WORKERS
+from tests.job.networks import PACED
 from tests.job.runs import COMMAND, ROOT, RUN_S, Run, finish_in
 from tests.job.waiting import allowed, wait_for
 from tests.published import write_tiny_imagenet
@@ -72,39 +73,26 @@ sys.addaudithook(check)
 """
 
 
-def test_local_run_contacts_no_other_host_and_leaves_only_font_cache_in_home(tmp_path: Path) -> None:
+def test_run_on_rhel_8_kernel_contacts_no_other_host_and_leaves_only_font_cache_in_home(tmp_path: Path) -> None:
+    """The system calls that are newer than Linux 4.18 are refused, such as those for descriptors of processes."""
+    shutil.copytree(ROOT / "ray_gossip", tmp_path / "ray_gossip")  # whose fork server does not run yet
     home, log = tmp_path / "home", tmp_path / "contacted"
     home.mkdir()
     log.touch()
     (tmp_path / "sitecustomize.py").write_text(ONLY_LOOPBACK)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_USAGE", "RAY_ENA"))}
     environment |= {"HOME": str(home), "CONTACTED": str(log), "PYTHONPATH": f"{tmp_path}:{ROOT}"}
-    command = [sys.executable, "-m", "ray_gossip.cli", "train", *SHORT]
-    subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=allowed(RUN_S))
-    assert set(log.read_text().split()) - {"::1", "localhost", "None", os.uname().nodename} == {"127.0.0.1"}
-    assert [path for path in home.rglob("*") if path.is_file() and "matplotlib" not in path.parts] == []
-
-
-def test_train_succeeds_on_rhel_8_kernel(tmp_path: Path) -> None:
-    """Which has no descriptors of processes. The system calls that are newer than Linux 4.18 are refused."""
-    shutil.copytree(ROOT / "ray_gossip", tmp_path / "ray_gossip")  # whose fork server does not run yet
-    command = [
-        sys.executable,
-        str(ROOT / "tests" / "job" / "old_kernel.py"),
-        sys.executable,
-        "-m",
-        "ray_gossip.cli",
-    ]
-    words = [*command, "train", *SHORT, "--run-dir", str(tmp_path / "run")]
-    environment = {**os.environ, "PYTHONPATH": f"{tmp_path}:{os.environ['PYTHONPATH']}"}
+    command = [sys.executable, ROOT / "tests" / "job" / "old_kernel.py", *COMMAND, "train", *SHORT, "--json"]
     done = subprocess.run(
-        words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=allowed(RUN_S), check=False
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=allowed(RUN_S), check=False
     )
     if "this kernel takes no filter" in done.stderr:
         pytest.skip("needs a kernel with seccomp")
+
     assert done.returncode == 0, done
-    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
-    assert summary["final_outcome"] == ["averaged", "averaged"]
+    assert json.loads(done.stdout)["final_outcome"] == ["averaged", "averaged"]
+    assert set(log.read_text().split()) - {"::1", "localhost", "None", os.uname().nodename} == {"127.0.0.1"}
+    assert [path for path in home.rglob("*") if path.is_file() and "matplotlib" not in path.parts] == []
 
 
 IN_A_FOLDER_OF = """
@@ -142,7 +130,8 @@ def wait_for_write(file: Path) -> None:
 
 
 def test_run_survives_full_disk_and_resumes_writing(ray: str, tmp_path: Path) -> None:
-    with Run(tmp_path / "run", "swarm.num_peers=2", "train.local_steps=1000", address=ray) as run:
+    words = (*PACED, "model.args.step_s=0.04", "swarm.num_peers=2", "train.local_steps=500")
+    with Run(tmp_path / "run", *words, address=ray) as run:
         run.wait_until_training()
         log = run.run_dir / "events.jsonl"
         limit = log.stat().st_size + 4000

@@ -57,30 +57,27 @@ def finished(run_dir):
     return [event for event in events if event["event"] == "PeerFinished"]
 
 
-def test_whole_peer_is_replaced_when_any_rank_dies_and_run_can_resume(ray, tmp_path):
+def test_whole_peer_is_replaced_when_rank_zero_dies_and_run_can_resume(ray, tmp_path):
     words = (*PACED, "model.args.step_s=0.05", *TWO_BY_TWO, "gossip.steps=10")
     with Run(tmp_path / "run", *words, "train.local_steps=1000000", address=ray) as run:
         run.wait_until_training()
-        for count, rank in enumerate((1, 0), start=1):
-            pids = ranks_of(run, 1)
-            processes = family(pids[0])
-            os.kill(pids[rank], signal.SIGKILL)
-            run.wait_for("PeerLost", count=count, within_s=15.0)
-            wait_until_gone(processes, within_s=15.0)
-            back = run.wait_for("PeerStarted", count=2 + count)[-1]
+        pid, _ = ranks_of(run, 1)
+        processes = family(pid)
+        os.kill(pid, signal.SIGKILL)
+        (lost,) = run.wait_for("PeerLost", within_s=15.0)
+        assert lost["cause"].splitlines()[0] == "its process died"
+        wait_until_gone(processes, within_s=15.0)
+        back = run.wait_for("PeerStarted", count=3)[-1]
 
-            def has_averaged(back=back):
-                reports = [each for each in run.events("RoundReport") if each["wall_time"] > back["wall_time"]]
-                return any((each["peer_index"], each["outcome"]) == (1, "averaged") for each in reports)
+        def has_averaged():
+            reports = [each for each in run.events("RoundReport") if each["wall_time"] > back["wall_time"]]
+            return any((each["peer_index"], each["outcome"]) == (1, "averaged") for each in reports)
 
-            wait_for(has_averaged, within_s=60.0, what="a round of the replacement")
+        wait_for(has_averaged, within_s=60.0, what="a round of the replacement")
         processes = family(ranks_of(run, 0)[0]) | family(ranks_of(run, 1)[0])
         run.press_ctrl_c()
         assert run.finish().code == 130, run
         wait_until_gone(processes, within_s=15.0)
-    first, second = (each["cause"].splitlines()[0] for each in run.events("PeerLost"))
-    assert "the process of rank 1 of this peer was killed by signal 9" in first
-    assert second == "its process died"
 
     last_step = max(each["local_step"] for each in run.events("Saved")) + 50
     with Run(tmp_path / "run", *words, f"train.local_steps={last_step}", "--resume", address=ray) as run:

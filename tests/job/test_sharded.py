@@ -48,6 +48,8 @@ def test_peer_trains_on_after_rank_is_killed_and_its_checkpoint_resumes_on_three
         assert report["metrics"]["adam_steps"] == report["local_step"] > 10
         run.press_ctrl_c()
         assert run.finish().code == 130, run
+    (lost,) = run.events("PeerLost")
+    assert "the process of rank 1 of this peer was killed by signal 9" in lost["cause"]
     saved_steps = {each["local_step"] for each in run.events("Saved")}
     epochs = sum(each["samples"] for each in run.events("Saved")[-2:]) // 1797 + 3
 

@@ -1,4 +1,4 @@
-"""Peers outlive their driver, on a head with two more nodes."""
+"""Peers outlive their driver, on a cluster of three nodes."""
 
 import contextlib
 import json
@@ -18,11 +18,12 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ray_gossip.checkpoints.manifest import list_manifests
+from tests.job.clusters import start_cluster
 from tests.job.logged_loop import NUM_EPOCHS, NUM_SAMPLES, held_out_accuracy
 from tests.job.networks import ENDLESS
 from tests.job.nodes import start_node
 from tests.job.processes import family, wait_until_gone
-from tests.job.runs import COMMAND, ROOT, RUN_S, Run, finish_in
+from tests.job.runs import COMMAND, ROOT, RUN_S, Run, finish
 from tests.job.test_jobs import Head, events, where_found
 from tests.job.waiting import allowed, wait_for
 
@@ -59,17 +60,20 @@ def head():
         yield head
 
 
+@pytest.fixture(scope="class")
+def cluster():
+    """Costs less than `head`, because its drivers and workers are forked. It takes no jobs."""
+    with start_cluster(*3 * [{"num_cpus": 2}]) as cluster:
+        yield cluster
+
+
 def logged_loop(folder):
     swarm = ("swarm.num_peers=3", "swarm.placement=STRICT_SPREAD", "swarm.max_replacements=3")
     return (*swarm, "train.loop=tests.job.logged_loop:train", f"train.loop_args.folder={folder}")
 
 
-def drive(head, run_dir, *words):
-    return Run(run_dir, *words, address=head.address, forked=False)
-
-
-def command(*words):
-    return finish_in(ROOT, [*COMMAND, *map(str, words)])
+def drive(cluster, run_dir, *words):
+    return Run(run_dir, *words, address=cluster.address)
 
 
 def notices(run_dir):
@@ -94,11 +98,9 @@ def peer_processes(run_dir):
     return {process for peer in events(run_dir, "PeerStarted") for process in family(peer["pid"])}
 
 
-def wait_until_free(head, *, within_s=10.0):
+def wait_until_free(cluster, *, within_s=10.0):
     def left():
-        lists = [json.loads(head.ask(f"/api/v0/{what}?limit=10000")) for what in ("actors", "placement_groups")]
-        rows = [row for each in lists for row in each["data"]["result"]["result"]]
-        return [row["name"] for row in rows if "/" in row["name"] and row["state"] not in ("DEAD", "REMOVED")]
+        return [name for name in cluster.names_in_use() if "/" in name]
 
     wait_for(lambda: not left(), within_s=within_s, what=lambda: f"the end of {left()}")
 
@@ -151,7 +153,7 @@ def check_secret_is_hidden_and_still_required(head, folder):
     (folder / "wrong.secret").write_text("0" * 64)
     address = events(folder / "run", "PeerStarted")[0]["multiaddrs"][0]
     words = ("--initial_peer", address, "--secret_file", folder / "wrong.secret", "--run-dir", folder / "stranger")
-    stranger = command("peer", *words)
+    stranger = finish("peer", *map(str, words))
     assert stranger.returncode != 0
     assert "secret" in stranger.stderr
 
@@ -255,7 +257,7 @@ print("after fit:", result.metrics["final_outcome"])
 
 
 @pytest.mark.slow
-class TestOnThreeNodes:
+class TestJobs:
     def test_job_whose_driver_is_killed_three_times_is_undisturbed_and_followed_without_gaps(self, head, tmp_path):
         run_dir, followed = tmp_path / "run", tmp_path / "followed"
         words = (*logged_loop(tmp_path), f"--run-dir={run_dir}", "--job-id=killed", "--no-wait")
@@ -299,12 +301,24 @@ class TestOnThreeNodes:
         assert len(events(run_dir, "PeerStarted")) == 2
         assert "after fit: ['averaged', 'averaged']" in head.job_log("script")
 
-    def test_live_driver_is_kept_frozen_one_changes_nothing_and_work_ends_without_any(self, head, tmp_path):
+    def test_job_stop_saves_and_frees_cluster_after_restart(self, head, tmp_path):
+        words = ("--submission-id=stopped", "--no-wait", "--", "python", "jobs/train.py", *TWO_PEERS)
+        assert head.submit(*words, f"--run-dir={tmp_path}").returncode == 0
+        wait_for_training(tmp_path)
+        os.kill(driver_pid(tmp_path), signal.SIGKILL)
+        assert head.job("stop", "stopped").returncode == 0
+        wait_until_free(head, within_s=10.0)
+        assert "is saved" in notices(tmp_path), head.job_log("stopped")
+
+
+@pytest.mark.slow
+class TestCommands:
+    def test_live_driver_is_kept_frozen_one_changes_nothing_and_work_ends_without_any(self, cluster, tmp_path):
         run_dir, place = tmp_path / "run", f"file://{tmp_path}/run"
         with contextlib.ExitStack() as stack:
 
             def start(*words):
-                run = stack.enter_context(drive(head, place, *words))
+                run = stack.enter_context(drive(cluster, place, *words))
                 run.run_dir = run_dir
                 return run
 
@@ -322,10 +336,10 @@ class TestOnThreeNodes:
 
             second.send(signal.SIGKILL)
             time.sleep(20.0)
-            status = command("status", run_dir)
+            status = finish("status", str(run_dir))
             assert status.returncode == 4
             assert "they may train for 2" in status.stdout
-            assert f"set RAY_ADDRESS={head.address}" in command("train", "--run-dir", place, "--resume").stderr
+            assert f"set RAY_ADDRESS={cluster.address}" in finish("train", "--run-dir", place, "--resume").stderr
             (tmp_path / "hurry").touch()
             wait_for(
                 lambda: sample_counts(tmp_path).total() >= NUM_SAMPLES * NUM_EPOCHS, within_s=RUN_S, what="the work"
@@ -333,27 +347,27 @@ class TestOnThreeNodes:
             assert (last := start("--resume").finish()).code == 0, last
         check_undisturbed(tmp_path)
 
-    def test_peers_save_and_end_after_grace_period(self, head, tmp_path):
-        with drive(head, tmp_path, *TWO_PEERS, "swarm.driver_grace_s=8") as run:
+    def test_peers_save_and_end_after_grace_period(self, cluster, tmp_path):
+        with drive(cluster, tmp_path, *TWO_PEERS, "swarm.driver_grace_s=8") as run:
             run.wait_until_training()
             run.look()
             run.send(signal.SIGKILL)
             run.finish()
         time.sleep(4.0)
         assert peer_processes(tmp_path)
-        wait_until_free(head)
+        wait_until_free(cluster)
         wait_until_gone(run.processes, within_s=10.0)
         (saved,) = list_manifests(str(tmp_path / "checkpoints"))
         assert len(saved.peers) == 2
         assert saved.local_step > max(each["local_step"] for each in events(tmp_path, "Progress"))
-        with drive(head, tmp_path, "--resume") as run:
+        with drive(cluster, tmp_path, "--resume") as run:
             wait_for_training(tmp_path)
             run.send(signal.SIGTERM)
             assert run.finish().code == 143, run
         assert "resuming from checkpoint" in run.stderr
-        wait_until_free(head)
+        wait_until_free(cluster)
 
-    def test_other_config_other_version_and_stop_command_save_checkpoint(self, head, tmp_path):
+    def test_other_config_other_version_and_stop_command_save_checkpoint(self, cluster, tmp_path):
         run_dir, other = tmp_path / "run", tmp_path / "other"
         shutil.copytree(ROOT / "ray_gossip", other / "ray_gossip")
         (other / "ray_gossip" / "new_feature.py").write_text("pass")
@@ -361,13 +375,13 @@ class TestOnThreeNodes:
             (COMMAND, TWO_PEERS, ""),
             (COMMAND, ["--resume", "optimizer.lr=0.01"], "another config"),
             (
-                ["env", "-C", str(other), f"PYTHONPATH={head.environment['PYTHONPATH']}", *COMMAND],
+                ["env", "-C", str(other), f"PYTHONPATH={os.environ['PYTHONPATH']}", *COMMAND],
                 ["--resume"],
                 "another version",
             ),
         ]
         for count, (program, words, cause) in enumerate(starts):
-            with Run(run_dir, *words, program=program, address=head.address, forked=False) as run:
+            with Run(run_dir, *words, program=program, address=cluster.address) as run:
                 if cause:
                     run.wait_for("RunResumed", count=count)
                 wait_for_training(run_dir, takeovers=count)
@@ -375,29 +389,20 @@ class TestOnThreeNodes:
                 assert cause in run.finish().stderr
             assert notices(run_dir).count("is saved") == count
         moved = run_dir.rename(tmp_path / "moved")
-        for words in (["stop", moved], ["train", "--resume", "--run-dir", moved]):
-            assert f"was moved from {run_dir}" in command(*words).stderr
+        for words in (["stop", str(moved)], ["train", "--resume", "--run-dir", str(moved)]):
+            assert f"was moved from {run_dir}" in finish(*words).stderr
         moved.rename(run_dir)
-        assert f"such as {run_dir}" in command("stop", tmp_path).stderr
-        stopped = command("stop", run_dir)
+        assert f"such as {run_dir}" in finish("stop", str(tmp_path)).stderr
+        stopped = finish("stop", str(run_dir))
         assert stopped.returncode == 0, stopped
         assert "is saved" in stopped.stdout
-        wait_until_free(head)
+        wait_until_free(cluster)
 
-    def test_driver_killed_while_it_stops_frees_cluster(self, head, tmp_path):
-        with drive(head, tmp_path, *TWO_PEERS, "model.args.step_s=1") as run:
+    def test_driver_killed_while_it_stops_frees_cluster(self, cluster, tmp_path):
+        with drive(cluster, tmp_path, *TWO_PEERS, "model.args.step_s=1") as run:
             run.wait_until_training()
             run.press_ctrl_c()
             wait_for(lambda: not (tmp_path / "lease.json").exists(), within_s=10.0, what="the stop")
             run.send(signal.SIGKILL)
             assert run.finish().code == -signal.SIGKILL
-        wait_until_free(head, within_s=10.0)
-
-    def test_job_stop_saves_and_frees_cluster_after_restart(self, head, tmp_path):
-        words = ("--submission-id=stopped", "--no-wait", "--", "python", "jobs/train.py", *TWO_PEERS)
-        assert head.submit(*words, f"--run-dir={tmp_path}").returncode == 0
-        wait_for_training(tmp_path)
-        os.kill(driver_pid(tmp_path), signal.SIGKILL)
-        assert head.job("stop", "stopped").returncode == 0
-        wait_until_free(head, within_s=10.0)
-        assert "is saved" in notices(tmp_path), head.job_log("stopped")
+        wait_until_free(cluster, within_s=10.0)
