@@ -64,7 +64,7 @@ def test_doctor_prints_the_interface_of_each_node_with_peers(cluster, tmp_path):
     ], done
 
 
-@pytest.mark.parametrize(("command", "code"), [("doctor", 1), ("peer", 2)])
+@pytest.mark.parametrize(("command", "code"), [("doctor", 1), ("train", 2), ("peer", 2)])
 def test_missing_interface_is_reported_with_the_existing_ones(cluster, tmp_path, command, code):
     program, address, _ = cluster
     words = [*program, command, *TWO_PEERS, "swarm.interface=ib7"]
