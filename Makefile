@@ -43,11 +43,11 @@ test: setup ## lint, types, the fast unit tests, and a real swarm and job; a few
 	$(PYTEST) $(QUICK_SWARM) -n 0 $(ARGS)
 	$(PYTEST) $(QUICK_JOB) -n 0 $(ARGS)
 
-test-more: setup ## the rest of what every change must pass: each feature once; 12 minutes on two cores
+test-more: setup ## the rest of what every change must pass: each feature once; 13 minutes on two cores
 	$(MAKE) unit WHICH="thorough and not slow"
 	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 70 minutes on two cores
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 75 minutes on two cores
 	$(MAKE) --jobs=1 --keep-going job swarm unit WHICH=slow
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.

@@ -2,7 +2,7 @@
 forked (`forked.py`), but for those of a test that has nobody to fork them.
 
 `python -m tests.job.clusters '[{"num_cpus": 2}, …]'` prints its address and lives until its standard input ends. For
-each line that it reads, a JSON object, it calls what a method of `Cluster` asks for, and prints the answer as JSON.
+each request of a `Cluster`, it reads one line of JSON, and answers with another.
 """
 
 from __future__ import annotations
