@@ -48,7 +48,7 @@ test-more: setup ## the rest of what every change must pass: each feature once; 
 	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
 test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 75 minutes on two cores
-	$(MAKE) --jobs=1 --keep-going job swarm unit WHICH=slow
+	$(MAKE) --jobs=1 --keep-going swarm job unit WHICH=slow
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
 DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)
@@ -81,7 +81,14 @@ unit: ## tests without peers and without Ray
 swarm: ## tests on real hivemind peers
 job: ## tests on real Ray, through the command line
 unit swarm job: setup
-	$(PYTEST) tests/$@ $(addprefix --ignore=,$(IGNORED)) -n $(or $(WORKERS),3) $(ARGS)
+	$(PYTEST) tests/$@ $(addprefix --ignore=,$(IGNORED)) -n $(or $(WORKERS),$(DEFAULT_WORKERS)) $(ARGS)
+
+# Three tests at a time fill two cores, except for the slow ones without Ray, many of which wait for a timeout.
+DEFAULT_WORKERS = 3
+ifeq ($(WHICH),slow)
+unit: DEFAULT_WORKERS = 4
+swarm: DEFAULT_WORKERS = 5
+endif
 
 versions: oldest newest ## install the wheel with the oldest and the newest releases that pyproject.toml admits, and train
 
