@@ -1,6 +1,7 @@
 """Runs a function of a test module in every rank of a torchrun job on this machine."""
 
 import importlib
+import multiprocessing
 import os
 import pickle
 import subprocess
@@ -23,7 +24,8 @@ def run_ranks(function, num_ranks, *, environment=None, timeout_s=300.0):
         with subprocess.Popen(command, cwd=_ROOT, env=variables, stderr=subprocess.PIPE, text=True) as job:
             try:
                 _, errors = job.communicate(timeout=timeout_s)
-            except subprocess.TimeoutExpired:
+            except subprocess.TimeoutExpired as timeout:
+                print((timeout.stderr or b"").decode(errors="replace"))
                 for rank in psutil.Process(job.pid).children():
                     rank.kill()
                 job.kill()
@@ -32,7 +34,10 @@ def run_ranks(function, num_ranks, *, environment=None, timeout_s=300.0):
         return [pickle.loads(Path(folder, str(rank)).read_bytes()) for rank in range(num_ranks)], errors
 
 
-def _run_rank(function, folder):
+def _run_rank(function, folder, all_forked):
+    # The launcher's store resolves the name of each rank that connects. A rank that is forked meanwhile would inherit
+    # the resolver's lock, and hang in its own getaddrinfo.
+    all_forked.wait()
     Path(folder, os.environ["RANK"]).write_bytes(pickle.dumps(function()))
 
 
@@ -43,7 +48,7 @@ def _launch(module, name, num_ranks, folder):
     rendezvous = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
     with mock.patch("torch.accelerator.is_available", return_value=False):  # after that call, no fork can use CUDA
         config = LaunchConfig(1, 1, int(num_ranks), max_restarts=0, start_method="fork", **rendezvous)
-    elastic_launch(config, _run_rank)(function, folder)
+    elastic_launch(config, _run_rank)(function, folder, multiprocessing.Barrier(int(num_ranks)))
 
 
 if __name__ == "__main__":
