@@ -86,8 +86,7 @@ unit swarm job: setup
 # Three tests at a time fill two cores, except for the slow ones without Ray, many of which wait for a timeout.
 DEFAULT_WORKERS = 3
 ifeq ($(WHICH),slow)
-unit: DEFAULT_WORKERS = 4
-swarm: DEFAULT_WORKERS = 5
+unit swarm: DEFAULT_WORKERS = 4
 endif
 
 versions: oldest newest ## install the wheel with the oldest and the newest releases that pyproject.toml admits, and train

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 import uvloop
 from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
@@ -37,6 +38,9 @@ for name in [*filter(_USER_VARIABLES.fullmatch, os.environ)]:
     del os.environ[name]
 
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
+
+# An idle thread of OpenMP would spin, on a core that the thread for which it waits needs.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 # Of all swarms that tests found without a driver: those that join one need not look for the file.
 os.environ.setdefault(TEXT, secrets.token_hex(32))
@@ -77,6 +81,15 @@ def pytest_collection() -> Iterator[None]:
 def _compiled_kernels() -> None:
     """Makes all rounds use the kernels from the first on, so that no result depends on when the compiler finishes."""
     assert CACHE.wait(), CACHE.failure
+
+
+@pytest.fixture(autouse=True)
+def _one_thread() -> Iterator[None]:
+    """Networks as small as in tests train faster on one thread than on several that share busy cores."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(before)
 
 
 @pytest.fixture

@@ -36,6 +36,7 @@ def ray_environment() -> Iterator[None]:
         environment.setenv("RAY_TMPDIR", folder)
         environment.setenv("RAY_prestart_worker_first_driver", "0")  # for nodes that are not started by ray-gossip
         environment.setenv("REPORTER_UPDATE_INTERVAL_MS", "60000")  # each node's agent scans all processes so often
+        environment.setenv("RAY_LOG_MONITOR_MANY_FILES_THRESHOLD", "0")  # so it lists the logs only twice a second
         environment.delenv("RAY_ADDRESS", raising=False)
         # A head that is not started by ray-gossip asks the cloud providers' metadata addresses unless this file exists.
         # It also reports that usage statistics are disabled.

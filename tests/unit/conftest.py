@@ -8,7 +8,6 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-import torch
 
 from ray_gossip.events.records import Record
 from ray_gossip.telemetry import Observer, RunLog, run_log
@@ -16,15 +15,6 @@ from tests.unit.telemetry_records import Write, a_config
 
 # Ray starts itself, or joins whatever cluster it finds, when one of its functions is called: here that is a mistake.
 os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"
-
-
-@pytest.fixture(autouse=True)
-def _one_thread() -> Iterator[None]:
-    """Networks as small as in tests train faster on one thread than on several that share busy cores."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
 
 
 @pytest.fixture(scope="session", autouse=True)
