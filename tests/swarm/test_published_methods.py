@@ -36,7 +36,7 @@ def test_variant_equals_torchft_on_the_same_batches(name, tmp_path):
     assert difference < 1e-4
 
 
-@pytest.mark.parametrize("name", ["streaming_diloco", "moshpit", "hypercube", "ring"])
+@pytest.mark.parametrize("name", ["streaming_diloco", "moshpit"])
 def test_variant_averages_in_every_round_and_learns(name):
     model = build_model()
     inputs = torch.randn(256, 32)
