@@ -37,17 +37,18 @@ setup: $(TRACKERS) ## install everything into .venv, once and after a change of 
 demo: $(READY) ## train a swarm of four peers on this machine, in about a minute
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
+# The times are for Debian's Python. One that is built without optimizations, as by pyenv, imports more slowly.
 # The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
 test: setup ## lint, types, the fast unit tests, and a real swarm and job; a few minutes
 	$(MAKE) --jobs=2 lint unit WHICH="not slow and not thorough" WORKERS=$(or $(WORKERS),2)
 	$(PYTEST) $(QUICK_SWARM) -n 0 $(ARGS)
 	$(PYTEST) $(QUICK_JOB) -n 0 $(ARGS)
 
-test-more: setup ## the rest of what every change must pass: each feature once; 13 minutes on two cores
+test-more: setup ## the rest of what every change must pass: each feature once; 14 minutes on two cores
 	$(MAKE) unit WHICH="thorough and not slow"
 	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 75 minutes on two cores
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 66 minutes on two cores
 	$(MAKE) --jobs=1 --keep-going swarm job unit WHICH=slow
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
