@@ -27,7 +27,7 @@ QUICK_SWARM := tests/swarm/test_loop.py
 QUICK_JOB := tests/job/test_jobs.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-more test-slow test-gpu reference lint format unit swarm job versions oldest newest audit search bench docs constraints clean
+.PHONY: help setup demo test test-more test-slow test-gpu endurance reference lint format unit swarm job versions oldest newest audit search bench docs constraints clean
 
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -50,6 +50,13 @@ test-more: setup ## the rest of what every change must pass: each feature once; 
 
 test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 66 minutes on two cores
 	$(MAKE) --jobs=1 --keep-going swarm job unit WHICH=slow
+
+# Threads and asyncio change between Pythons, and some leaks show only in the newest.
+NEWEST_PYTHON ?= python3.13
+endurance: | $(UV) ## run a long swarm with large rounds under NEWEST_PYTHON, and look for leaks; two minutes
+	$(UV) venv --quiet --allow-existing --python "$$(command -v $(NEWEST_PYTHON))" build/newest-python
+	$(UV) pip install --quiet --python build/newest-python -c constraints.txt -e .
+	build/newest-python/bin/python benchmarks/endurance.py $(ARGS)
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
 DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)

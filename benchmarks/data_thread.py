@@ -18,7 +18,6 @@ import socket
 import statistics
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
@@ -59,7 +58,7 @@ def run_member(own: str, channels: dict[str, Channel], size: int, barrier: Any, 
     """Reports for each all-reduce the seconds of this process, those of this thread, and the bytes sent."""
     keep_freed_memory()  # both as in a network process
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_getparam(0))
-    poller = Poller(own, ThreadPoolExecutor(3 * len(channels)))
+    poller = Poller(own)
     poller.is_expecting = True
     for member, channel in channels.items():
         poller.add(member, channel)

@@ -1,13 +1,13 @@
-"""Checks that a swarm runs for many rounds without a failed round and without leaking memory or files.
+"""Checks that a swarm runs for many rounds without a failed round and without leaking memory, files or threads.
 
-Eight peers average 1 MB in groups of four, in a blocking round after each local step of 0.05 s. The memory (PSS) and
-the open files of all their processes are sampled eight times. Caches fill during the first half of the run.
+Six peers average 2 MB in groups of three, in a blocking round after each local step of 1 ms. The memory (PSS), the
+open files and the threads of all their processes are sampled eight times. Caches fill during the first half of the run.
 Growth in the second half counts as a leak.
 
 `--kills` instead kills network processes, DHT processes and libp2p daemons, one every 6 s, while the peers train.
 Targets: each peer averages again within 10 s, no local step waits for that, and the training processes do not grow.
 
-    python benchmarks/endurance.py                800 rounds: two minutes on two cores
+    python benchmarks/endurance.py                800 rounds: a minute on two cores
     python benchmarks/endurance.py --rounds 9999  with 200 rounds or fewer, the caches are still filling
     python benchmarks/endurance.py --kills 200    about 20 minutes
 """
@@ -32,13 +32,16 @@ from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
 from ray_gossip.events.records import RoundReport
+from ray_gossip.system.usage import count_cores
 
-NUM_PEERS, SIZE, STEP_S = 8, 250_000, 0.05
+NUM_PEERS, SIZE, STEP_S = 6, 500_000, 0.001
 NUM_SAMPLES = 8
-MAX_GROWTH, MAX_GROWTH_MB, MAX_MORE_FILES = 0.05, 4.0, 4  # the megabytes allow for the allocator's noise
+MAX_GROWTH, MAX_GROWTH_MB = 0.05, 4.0  # the megabytes allow for the allocator's noise
+MAX_MORE_FILES = 4
+MAX_OTHER_THREADS = 10  # of a process, besides one for each core
 HELPERS = ("network", "DHT", "p2pd")
 PROCESSES = ("training", *HELPERS)
-KILL_EVERY_S, KILL_INTERVAL_STEPS = 6.0, 20
+KILL_EVERY_S, KILL_STEP_S, KILL_INTERVAL_STEPS = 6.0, 0.05, 20
 MAX_RECOVERY_S, MAX_STEP_S = 10.0, 1.0
 
 
@@ -47,6 +50,7 @@ class Usage(NamedTuple):
 
     megabytes: float
     open_files: int
+    threads: int
 
 
 Sample = list[dict[str, Usage]]  # for each peer, by process
@@ -63,7 +67,7 @@ class VectorPeer(ReusablePeer):
     def usage(self) -> dict[str, Usage]:
         pids = {"training": os.getpid(), **self.helper_pids()}
         processes = {name: psutil.Process(pid) for name, pid in pids.items()}
-        return {name: Usage(pss_megabytes(each), each.num_fds()) for name, each in processes.items()}
+        return {name: Usage(pss_megabytes(each), each.num_fds(), each.num_threads()) for name, each in processes.items()}
 
     def helper_pids(self) -> dict[str, int]:
         """Returns the ids of the network process and its children. Waits if they are being replaced."""
@@ -86,11 +90,13 @@ def leaks(samples: Sequence[Sample], names: Sequence[str]) -> Iterator[str]:
                 yield f"{process} grew from {before.megabytes:.1f} to {after.megabytes:.1f} MB"
             if after.open_files - before.open_files > MAX_MORE_FILES:
                 yield f"{process} grew from {before.open_files} to {after.open_files} open files"
+            if name == "network" and after.threads > count_cores() + MAX_OTHER_THREADS:
+                yield f"{process} has {after.threads} threads"
 
 
 def run_rounds(num_rounds: int) -> int:
     """Runs consecutive rounds. Returns the exit code."""
-    gossip = {"group_size": 4, "steps": 1, "overlap": False, "schedule": "random"}
+    gossip = {"group_size": 3, "steps": 1, "overlap": False, "schedule": "random"}
     phases: list[Phase] = []
     samples: dict[int, Sample] = {}  # by the number of rounds so far
     with start_peers(VectorPeer, NUM_PEERS) as peers:
@@ -103,10 +109,11 @@ def run_rounds(num_rounds: int) -> int:
         seconds = time.monotonic() - started
     megabytes = {name: [mean_megabytes(sample, name) for sample in samples.values()] for name in PROCESSES}
     open_files = [sum(each.open_files for peer in sample for each in peer.values()) for sample in samples.values()]
+    threads = [sum(each.threads for peer in sample for each in peer.values()) for sample in samples.values()]
     print_table(
         f"{NUM_PEERS} peers, mean MB per process",
-        ["rounds", *PROCESSES, "open files in total"],
-        list(zip(samples, *megabytes.values(), open_files, strict=True)),
+        ["rounds", *PROCESSES, "open files in total", "threads in total"],
+        list(zip(samples, *megabytes.values(), open_files, threads, strict=True)),
     )
     summary = Summary(phases)
     print(f"\n{num_rounds} rounds in {seconds:.1f} s: {summary.outcomes} {summary.causes or ''}")
@@ -114,7 +121,7 @@ def run_rounds(num_rounds: int) -> int:
     if summary.outcomes != {"averaged": num_rounds * NUM_PEERS}:
         failures.append(f"expected {num_rounds * NUM_PEERS} averaged rounds over all peers, got {summary.outcomes}")
     figures = {"rounds": num_rounds, "peers": NUM_PEERS, "outcomes": summary.outcomes, "round_s": seconds / num_rounds}
-    return conclude({**figures, "megabytes": megabytes, "open_files": open_files}, failures)
+    return conclude({**figures, "megabytes": megabytes, "open_files": open_files, "threads": threads}, failures)
 
 
 def recovery_s(reports: Sequence[RoundReport], killed_at: float) -> float:
@@ -134,20 +141,20 @@ def run_kills(num_kills: int) -> int:
     seen_pids: set[int] = set()
     with start_peers(VectorPeer, NUM_PEERS) as peers:
         call_all(peers, VectorPeer.open, config)
-        train_all(peers, STEP_S, KILL_EVERY_S)
+        train_all(peers, KILL_STEP_S, KILL_EVERY_S)
         for number in range(num_kills):
             victim, name = number % NUM_PEERS, HELPERS[number // NUM_PEERS % len(HELPERS)]
             pids = peers[victim].call(VectorPeer.helper_pids)
             seen_pids |= set(pids.values())
             for peer in peers:
-                peer.send(Peer.train, STEP_S, KILL_EVERY_S)
+                peer.send(Peer.train, KILL_STEP_S, KILL_EVERY_S)
             time.sleep(1.0)
             kills.append((time.time(), victim, name))
             os.kill(pids[name], signal.SIGKILL)
             phases += [peer.receive(WAIT_S) for peer in peers]
             if (number + 1) * NUM_SAMPLES % num_kills < NUM_SAMPLES:
                 samples[number + 1] = call_all(peers, VectorPeer.usage)
-        phases += train_all(peers, STEP_S, MAX_RECOVERY_S)
+        phases += train_all(peers, KILL_STEP_S, MAX_RECOVERY_S)
         call_all(peers, Peer.close)
     summary = Summary(phases)
     recoveries: dict[str, list[float]] = {}

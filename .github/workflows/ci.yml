@@ -38,3 +38,13 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make setup PYTHON=python${{ matrix.python }}
       - run: make ${{ matrix.targets }}
+
+  endurance:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: make endurance

@@ -23,6 +23,7 @@ import secrets
 import socket
 import time
 from collections.abc import Awaitable, Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
@@ -65,7 +66,7 @@ class ConnectionPool:
         group_size: the most peers with which this one averages at once, including itself.
         count_peers: returns the size of the swarm.
         serve_download: gets the id of a peer that downloads, and the channel that it has opened.
-        poller: gets the channels. Its threads run the blocking parts of opening a connection.
+        poller: gets the channels.
         emulated_link: if set, all channels pass through it.
     """
 
@@ -318,7 +319,11 @@ class ConnectionPool:
                 self._add_channel(peer_id, channel)
 
     async def _run_in_thread(self, function: Callable[..., Channel], *arguments: Any) -> Channel:
-        return await self._loop.run_in_executor(self.poller.threads, function, *arguments)
+        """Gives each handshake a thread of its own. In a bounded pool, all peers could wait for each other."""
+        thread = ThreadPoolExecutor(1, "handshake")
+        opening = self._loop.run_in_executor(thread, function, *arguments)
+        thread.shutdown(wait=False)
+        return await opening
 
 
 async def _detach_socket_from_event_loop(writer: asyncio.StreamWriter) -> socket.socket:

@@ -106,7 +106,6 @@ _VIEW_S = 0.1  # the least time between two views for the training process
 _NUM_DONORS = 8  # members among which a joining peer chooses
 _LEAVE_S = 1.0  # for the last messages, before this process is killed
 _DYING_S = 0.2  # a dying child loses its sockets a moment before it is seen dead
-_MAX_THREADS = 20_000  # two for each groupmate; they are started as needed
 
 _parse_peer_id = lru_cache(1024)(PeerID.from_base58)  # each call takes 20 us
 
@@ -400,7 +399,7 @@ class NetworkServer(Commands):
             group_size=gossip.resolved_group_size,
             count_peers=lambda: max(self._settings.num_peers, len(self._membership.view.present)),
             serve_download=lambda peer_id, channel: self._donor.serve(peer_id, channel),
-            poller=Poller(self._membership.own.peer_id, ThreadPoolExecutor(_MAX_THREADS, "all-reduce")),
+            poller=Poller(self._membership.own.peer_id),
             emulated_link=self._emulated_link,
         )
         self._messenger: Messenger = Messenger(

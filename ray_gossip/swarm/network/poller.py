@@ -10,7 +10,7 @@ import select
 import threading
 from collections import deque
 from collections.abc import Callable, Collection
-from concurrent.futures import Executor, Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -24,6 +24,7 @@ from ray_gossip.swarm.protocol.messages import (
     header_from_wire,
     to_wire,
 )
+from ray_gossip.system.usage import count_cores
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +70,7 @@ class Poller:
     """Owns the channels. Other threads may call only the first four methods.
 
     Attributes:
+        threads: one for each core. Their work must never wait for a peer, or a large group would deadlock.
         connections: by peer id, the one on which to send.
         inboxes: by peer id, until an all-reduce takes them.
         is_expecting: groupmates may begin an all-reduce before this peer knows that its group is complete. Otherwise
@@ -76,9 +78,9 @@ class Poller:
         on_header, on_packet, on_lost: get the peer id, in the data thread.
     """
 
-    def __init__(self, own: str, threads: Executor) -> None:
+    def __init__(self, own: str) -> None:
         self.own = own
-        self.threads = threads
+        self.threads = ThreadPoolExecutor(count_cores(), "all-reduce")
         self.connections: dict[str, Connection] = {}
         self.inboxes: dict[str, Inbox] = {}
         self.is_expecting = False

@@ -50,7 +50,7 @@ def group(states, *, weights=None, robust="none", unlinked=(), make_slices=None)
     channels = connect(names)
     allreduces = {}
     for name, state in states.items():
-        poller = Poller(name, THREADS)
+        poller = Poller(name)
         poller.is_expecting = True
         for other, channel in channels[name].items():
             if (name, other) not in unlinked:
