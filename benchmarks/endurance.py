@@ -67,7 +67,9 @@ class VectorPeer(ReusablePeer):
     def usage(self) -> dict[str, Usage]:
         pids = {"training": os.getpid(), **self.helper_pids()}
         processes = {name: psutil.Process(pid) for name, pid in pids.items()}
-        return {name: Usage(pss_megabytes(each), each.num_fds(), each.num_threads()) for name, each in processes.items()}
+        return {
+            name: Usage(pss_megabytes(each), each.num_fds(), each.num_threads()) for name, each in processes.items()
+        }
 
     def helper_pids(self) -> dict[str, int]:
         """Returns the ids of the network process and its children. Waits if they are being replaced."""

@@ -115,9 +115,9 @@ class GossipConfig(Section):
     """The fraction of the way that a peer moves to its group's mean: with 0.25, a weight of 10 and a mean of 6 give 9.
     Keep 1 unless the peers' models should stay different."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
-    """Local steps between two rounds of averaging. Keep auto: on a fast link every step waits for a round, and on a
-    slow one rounds run in the background, one after the other. With a larger number, the swarm learns less from each
-    sample. Any number turns off compression=auto. With `outer`, auto means 20."""
+    """Local steps between two rounds of averaging. Keep auto: a round at every step, whose mean is at most one step
+    late, unless the network is too slow even for the smallest round. With a larger number, the swarm learns less
+    from each sample. Any number turns off compression=auto. With `outer`, auto means 20."""
     seconds: Annotated[Seconds | None, _OPTION] = None
     """Seconds between rounds, instead of `steps`, if the network is the limit. Fast peers then take more steps
     between two rounds than slow ones."""
@@ -175,7 +175,7 @@ class GossipConfig(Section):
     average=gradients, auto is eight bits, or with SGD four if that saves a quarter of a step's time."""
     low_rank: Annotated[int, Field(ge=1, le=MAX_RANK)] | Literal["auto"] | Literal[False] = "auto"
     """Rounds send only the main directions in which each weight matrix moves, as PowerSGD does. auto: where
-    compression=auto has fewer than 1.25 bits for each parameter, unless the products would slow the steps down. false:
+    compression=auto has fewer than 1.25 bits for each parameter. false:
     such a link gets fragments. A number fixes the rank, on any link and with any `steps`; it is lowered to what the
     model's matrices allow. It needs compression=auto or 4bit, and excludes fragments, outer, robust and
     average_momentum. Sharded peers and groups that change never use low rank."""

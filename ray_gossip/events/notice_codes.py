@@ -55,6 +55,7 @@ NoticeCode = Literal[
     "final_average",  # the final average lacks peers, was skipped or has failed
     # Rounds
     "pace",  # the interval, the bits, the delay and who waits, at the start and when that changes for good
+    "rare_rounds",  # the network or a slow peer rules out a round at every step, which costs accuracy
     "waiting_for_step",  # a peer has been waiting for a slower one for 15 s
     "long_pause",  # it has waited for `gossip.max_pause_s`, and trains on
     "catching_up",  # the others have trained on without a peer, which now gets their means or makes up its steps

@@ -114,13 +114,15 @@ class ComputeTimer:
 
     def _end_lap(self, device: torch.device, end: _LapEnd) -> None:
         if self._core_wait_s is not None:
-            waited_s = max(0.0, core_wait_s() - self._core_wait_s) if device.type == "cpu" else 0.0
+            # While the device still has earlier laps to finish, a wait for a core costs nothing.
+            waited_s = 0.0 if self._stopwatch.is_behind(0) else max(0.0, core_wait_s() - self._core_wait_s)
             self._stopwatch.stop(device)
             self._laps.append((waited_s, end))
 
     def _record_laps(self) -> None:
         for lap_s in self._stopwatch.take_laps():
             waited_s, end = self._laps.popleft()
+            waited_s = min(waited_s, lap_s)
             if end in ("evaluation", "report"):
                 self.evaluation_s += lap_s
             else:

@@ -1,4 +1,7 @@
-"""The rule of `gossip.steps=auto`: how often peers average, and whether their steps wait for the mean.
+"""The rule of `gossip.steps=auto`: a round at every step, whose mean is at most one step late.
+
+A mean that is one step late costs almost nothing, but rarer rounds cost accuracy, which a run of a fixed length never
+makes up. So a round that is slower than a step sends less, or the step waits for it.
 
 Running peers and `ray-gossip plan` both use it. Its constants are rules of thumb, fitted to single runs of a small GPT
 on 4 to 64 real or simulated peers.
@@ -12,9 +15,9 @@ from typing import NamedTuple
 
 from ray_gossip.mixing.gain import gain_strength
 
-WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
+_MIN_ROUND_S = 0.02  # sending less saves little of this time: the calls of a round remain, and low rank adds its own
+_MAX_AWAITED_ROUNDS = 2.5  # times `round_time_s`; steps would mostly wait for a slower all-reduce
 
-_SHORT_STEP_S = 0.004  # a round costs about two milliseconds of CPU time however little it sends
 # The samples that a swarm needs for a given loss, relative to waiting for four bits in one group:
 _SAMPLES_BY_BITS = {2: 1.08, 8: 0.98}  # eight bits help only with a gain
 # What rounding leaves in a peer tells the model which classes that peer holds, and the model learns to rely on it. That
@@ -29,28 +32,24 @@ _DDP_EXPONENT = 0.9  # of the number of peers, while their batches are small
 _MAX_PEERS = _MAX_DELAY = 64  # nothing was measured beyond
 
 
-def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> int:
-    """Returns the local steps between two rounds whose means come late: one, unless steps are too short for that.
+def round_time_s(step_s: float) -> float:
+    """Returns how long an all-reduce may take before it sends less."""
+    return max(step_s, _MIN_ROUND_S)
 
-    Args:
-        work_s: how long the device works on a round.
-        core_wait_s: the part of a step that it waits for a core. More rounds would only lengthen that.
-    """
-    running_s = max(step_s - core_wait_s, 1e-5)
-    # If cores are scarce, the CPU time of the network process is also lost to training, which doubles a round's cost.
-    crowding = min(2.0, max(1.0, step_s / running_s))
-    shortness = crowding * _SHORT_STEP_S / running_s  # the shorter the step, the more that cost counts
-    return max(1, round(max(work_s / WORK_BUDGET / step_s, shortness * min(6.0, shortness))))
+
+def is_worth_waiting(*, allreduce_s: float, step_s: float) -> bool:
+    """Returns whether steps wait for such an all-reduce. Otherwise the network is too slow for a round at each step."""
+    return allreduce_s <= _MAX_AWAITED_ROUNDS * round_time_s(step_s)
+
+
+def samples_at_interval(interval: int) -> float:
+    """Returns the samples for a given loss, relative to a round at every step. With Adam, they are more."""
+    return float(interval**_DELAY_EXPONENT)
 
 
 def ddp_speedup(num_peers: int) -> float:
     """Returns how many times more steps one machine needs than DDP for the same loss. It is a rule of thumb."""
     return float(num_peers**_DDP_EXPONENT)
-
-
-def does_low_rank_pay(*, step_s: float, work_s: float) -> bool:
-    """Returns whether its products leave time for a round at each step. At every second, fragments mix as well."""
-    return round(work_s / WORK_BUDGET / step_s) <= 1
 
 
 class PaceChoices(NamedTuple):
@@ -83,15 +82,14 @@ class PaceChoices(NamedTuple):
         by_fragments = 1 + _FRAGMENT_COST * math.log2(num_peers) * (1 / mixed_share - 1)
         return max(samples, min(samples * by_fragments, ddp_speedup(self.num_peers)))
 
-    def choose(self, wait_s: Mapping[int, float], *, step_s: float, work_s: float, interval: int) -> int:
-        """Returns the bits for which steps should wait to reach a given loss soonest, or 0 if they should not wait.
+    def choose(self, wait_s: Mapping[int, float], *, step_s: float, work_s: float) -> int:
+        """Returns the bits for which a step should wait to reach a given loss soonest, or 0 for a late mean.
 
         Args:
             wait_s: for each of the `waiting_bits`, the training time that waiting for a round costs.
             work_s: the training time that a round costs in any case.
-            interval: see `auto_interval`.
         """
         seconds = {bits: (step_s + work_s + each) * self.samples_if_waiting(bits) for bits, each in wait_s.items()}
-        delay = max(interval, min(*wait_s.values(), _MAX_DELAY * step_s) / step_s)
-        seconds[0] = (step_s + work_s / interval) * self.samples_if_late(delay)
+        delay = max(1, min(*wait_s.values(), _MAX_DELAY * step_s) / step_s)
+        seconds[0] = (step_s + work_s) * self.samples_if_late(delay)
         return min(seconds, key=seconds.__getitem__)

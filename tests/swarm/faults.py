@@ -112,14 +112,14 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
         return fault
 
     class FaultyAllReduce(AllReduce):
-        def _send(self, mate: Any, kind: MessageKind, payload: Any) -> None:
+        def _send_chunk(self, mate: Any, kind: MessageKind, pieces: Any) -> None:
             positions = {
                 MessageKind.PART: (Moment.SENDING, mate.num_parts_sent - 1, mate.num_chunks),
                 MessageKind.MEAN: (Moment.ANSWERING, mate.num_means_sent - 1, len(self._parts)),
             }
-            if kind in positions and strike(*positions[kind]) == Fault.SENDS_ONE_NUMBER:
-                payload = bytes(4)
-            super()._send(mate, kind, payload)
+            if strike(*positions[kind]) == Fault.SENDS_ONE_NUMBER:
+                pieces = [memoryview(bytes(4))]
+            super()._send_chunk(mate, kind, pieces)
 
         def run(self, *arguments: Any, **options: Any) -> None:
             super().run(*arguments, **options)

@@ -8,7 +8,6 @@ import torch
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, peer_processes, start_swarm
 from ray_gossip import config
 from ray_gossip.swarm.network.sections import Section
-from ray_gossip.swarm.pacing import auto_pace
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import finish, stopped
 
@@ -69,10 +68,6 @@ class WalkingPeer(GossipPeer):
 
 class LowRankPeer(WalkingPeer):
     matrix_width = 500
-
-    def __init__(self, *arguments):
-        auto_pace.does_low_rank_pay = lambda **times: True  # on a busy machine, a step that sleeps would look too short
-        super().__init__(*arguments)
 
 
 each_layout = pytest.mark.parametrize("build", [WalkingPeer, LowRankPeer])

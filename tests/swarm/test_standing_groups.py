@@ -61,7 +61,7 @@ def fail_on_countdown(fault):
     send = Channel.send
 
     def send_or_fail(channel, kind, payload=b""):
-        if kind in (MessageKind.HEADER, MessageKind.PART, MessageKind.MEAN):
+        if kind not in (MessageKind.HELLO, MessageKind.PACKET, MessageKind.VOID):
             fault[1] -= 1
             if fault[1] == 0:
                 [*FAULTS.values()][fault[0]](channel)

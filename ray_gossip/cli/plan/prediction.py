@@ -17,9 +17,9 @@ from ray_gossip.mixing.ddp_time import ddp_step_s
 from ray_gossip.mixing.gradient_bits import do_four_bits_pay
 from ray_gossip.mixing.pace import (
     PaceChoices,
-    auto_interval,
     ddp_speedup,
-    does_low_rank_pay,
+    is_worth_waiting,
+    round_time_s,
 )
 from ray_gossip.swarm.codec.round_memory import (
     count_references,
@@ -189,14 +189,15 @@ def _transfer_s(sent_bytes: float, cpu: CpuTime, loads: tuple[float, ...], condi
     return fmean(max(cores_s, load * sent_bytes / conditions.bytes_per_s) for load in loads)
 
 
-def _interval_steps(gossip: GossipConfig, round_s: float, share: float, conditions: Conditions) -> int:
+def _interval_steps(gossip: GossipConfig, round_s: float, conditions: Conditions) -> int:
     """Returns the local steps between two rounds, as configured or as gossip.steps=auto would choose."""
     if not gossip.has_auto_interval:
         return gossip.interval_steps_or_default
-    wanted = auto_interval(step_s=conditions.step_s, work_s=_work_s(share, conditions))
     if gossip.delay:
-        return max(wanted, gossip.delay)
-    return max(wanted, math.ceil(round_s / conditions.step_s))
+        return gossip.delay
+    if is_worth_waiting(allreduce_s=round_s, step_s=conditions.step_s):
+        return 1
+    return math.ceil(round_s / conditions.step_s)
 
 
 class _Round(NamedTuple):
@@ -244,10 +245,10 @@ def _simulate_rounds(
     axes = [COMMON] if planner.needs_common_reference else range(planner.num_axes)
     planner.references = {axis: Reference(0) for axis in axes}
     loads = _link_loads(gossip, conditions)
-    rounds, share, num_groups = [], 1.0, max(1, planner.num_axes)
+    rounds, num_groups = [], max(1, planner.num_axes)
     allows_low_rank = conditions.num_shards == 1 and compression is None
+    within_s = max(round_time_s(conditions.step_s), conditions.step_s * _interval_steps(gossip, 0.0, conditions) / 2)
     for number in range(_SETTLING_TURNS * num_groups):
-        within_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, share, conditions) / 2)
         known = RoundConditions(
             within_s=within_s,
             waiting_bits=waiting_bits,
@@ -262,9 +263,6 @@ def _simulate_rounds(
         sent_bytes = mixing.part_sent * gossip.fragments * message_bytes
         cpu = conditions.costs.allreduce_time(sent_bytes, num_values=share * size, num_groupmates=mixing.num_groupmates)
         rounds.append(_Round(bits, share, sent_bytes, _transfer_s(sent_bytes, cpu, loads, conditions), cpu, rank))
-        if rank and not gossip.fixed_rank:
-            work_s = _work_s(share, conditions, rank=rank)
-            allows_low_rank = does_low_rank_pay(step_s=max(conditions.step_s, rounds[-1].seconds), work_s=work_s)
         planner.end_round(RoundResult(round=number, outcome="averaged", plan=plan, allreduce_s=rounds[-1].seconds))
     settled = sorted(rounds[-_SETTLED_TURNS * num_groups :])
     return settled[len(settled) // 2]
@@ -290,7 +288,6 @@ def _choose_waiting_bits(gossip: GossipConfig, conditions: Conditions, mixing: F
         {bits: _simulate_rounds(gossip, conditions, mixing, bits).seconds for bits in choices.waiting_bits()},
         step_s=conditions.step_s,
         work_s=_work_s(share, conditions),
-        interval=_interval_steps(gossip, 0.0, share, conditions),
     )
 
 
@@ -396,7 +393,7 @@ def predict(
         mixing = forecast_mixing(fragments=num_fragments)
     step_s, work_s = conditions.step_s, _work_s(share, conditions, rank=rank)
     round_s = usual.seconds
-    between_s = gossip.seconds or _interval_steps(gossip, round_s, share, conditions) * step_s
+    between_s = gossip.seconds or _interval_steps(gossip, round_s, conditions) * step_s
     # Local steps wait for a late round. On CPUs they also lose the time that the all-reduce takes on their cores.
     stolen_s = 0.0 if conditions.has_gpu else cpu.total_s / conditions.num_cores
     hidden_s = between_s if gossip.fixed_delay is None else gossip.fixed_delay * step_s

@@ -47,7 +47,7 @@ class RoundConditions(NamedTuple):
     has_second_moments: bool = False
     interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
-    needs_stripes: bool = False  # this peer cannot compute other layouts, or not soon enough
+    needs_stripes: bool = False  # this peer cannot compute other layouts
 
 
 def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:

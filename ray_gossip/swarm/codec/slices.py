@@ -39,6 +39,8 @@ _CHUNKS_PER_SLICE = 4  # so that the means of the first are ready when the parts
 _MAX_CACHED_CUTS = 16
 _STATISTICS_SHARE = 0.1  # the most that they add to a message that holds no stripes
 
+Pieces = Sequence[memoryview]  # the bytes of a chunk
+
 
 class _Piece(NamedTuple):
     rows: slice  # of its section
@@ -86,9 +88,9 @@ def is_small_slice(num_bytes: float) -> bool:
 
 def count_pieces(num_bytes: int, *, is_robust: bool = False) -> int:
     """Returns into how many pieces a slice cuts this many bytes of one section."""
-    most = max(1, num_bytes // _MIN_CHUNK_BYTES)
     if is_robust:  # a robust mean needs a whole chunk in memory at once
-        return most
+        return max(1, num_bytes // _MIN_CHUNK_BYTES)
+    most = max(1, num_bytes // (2 * _MIN_CHUNK_BYTES))
     return min(most, max(_CHUNKS_PER_SLICE, -(-num_bytes // _MAX_CHUNK_BYTES)))
 
 
@@ -164,16 +166,24 @@ class Slices:
         counts = Counter(self._outliers).items() if self._outliers else ()
         return [member for member, count in counts if 2 * count > sum(map(len, self.chunks[self._own]))]
 
-    def part(self, owner: str, index: int) -> memoryview:
+    def part(self, owner: str, index: int) -> Pieces:
         """Returns this peer's values for a chunk."""
-        return _join([*map(self._sent_bytes, self.chunks[owner][index])])
+        return [*map(self._sent_bytes, self.chunks[owner][index])]
 
-    def is_part(self, member: str, index: int, part: memoryview) -> bool:
-        """Returns whether a member owes a part of this length for a chunk of this peer's slice."""
+    def split_part(self, member: str, index: int, part: Pieces) -> Pieces | None:
+        """Returns the pieces of a member's part for a chunk of this peer's slice, or None if it owes no such part."""
         chunks, bits = self.chunks[self._own], self.part_bits.get(member, 0)
-        return bits > 0 and index < len(chunks) and len(part) == sum([each.part_bytes(bits) for each in chunks[index]])
+        if not bits or index >= len(chunks):
+            return None
+        return _split_into(part, [each.part_bytes(bits) for each in chunks[index]])
 
-    def average(self, index: int, parts: dict[str, memoryview], weights: Mapping[str, float]) -> dict[str, memoryview]:
+    def split_mean(self, owner: str, index: int, mean: Pieces) -> Pieces | None:
+        """Does the same for the mean of a chunk of another member's slice."""
+        if index >= len(self.chunks[owner]):
+            return None
+        return _split_into(mean, [len(each.answer_bytes) for each in self.chunks[owner][index]])
+
+    def average(self, index: int, parts: Mapping[str, Pieces], weights: Mapping[str, float]) -> dict[str, Pieces]:
         """Averages a chunk with the other members' parts, and returns each member's answer."""
         own, pieces = self._own, self.chunks[self._own][index]
         if self.behind:
@@ -181,14 +191,8 @@ class Slices:
         members = sorted(self.part_bits, key=weights.__getitem__)  # equal weights keep the order of `Group.plans`
         ranked, bits = [weights[each] for each in members], [self.part_bits[each] for each in members]
         relative: dict[str, NDArray[np.uint8]] = {}  # by member, for the only quantized piece of a chunk
-        for piece in pieces:
-            values = []
-            for member, width in zip(members, bits, strict=True):
-                if member == own:
-                    values.append(self._sent_bytes(piece))
-                else:
-                    values.append(parts[member][: piece.part_bytes(width)])
-                    parts[member] = parts[member][len(values[-1]) :]
+        for position, piece in enumerate(pieces):
+            values = [self._sent_bytes(piece) if each == own else parts[each][position] for each in members]
             task = MeanTask(self._robust, ranked, bits, *(self.tasks[piece.rows.start][3:] if piece.num_blocks else ()))
             if task.is_relative:
                 relative = {each: piece.answer if each == own else np.empty_like(piece.answer) for each in members}
@@ -197,27 +201,21 @@ class Slices:
             if not self.is_small and not has_finite_values(piece.answer):
                 self._are_chunks_finite = False
         if not relative:
-            return dict.fromkeys(self.chunks, _join([each.answer_bytes for each in pieces]))
+            return dict.fromkeys(self.chunks, tuple([each.answer_bytes for each in pieces]))
         return {
-            member: _join([answer.data.cast("B") if each.num_blocks else each.answer_bytes for each in pieces])
+            member: [answer.data.cast("B") if each.num_blocks else each.answer_bytes for each in pieces]
             for member, answer in relative.items()
         }
 
-    def store_mean(self, owner: str, index: int, mean: memoryview) -> bool:
-        """Copies the mean of a chunk into the answer. Returns whether it has the right length."""
-        if index >= len(self.chunks[owner]):
-            return False
-        for piece in self.chunks[owner][index]:
-            if len(mean) < (size := len(piece.answer_bytes)):
-                return False
+    def store_mean(self, owner: str, index: int, mean: Pieces) -> None:
+        """Copies a result of `split_mean` into the answer."""
+        for piece, values in zip(self.chunks[owner][index], mean, strict=True):
             if self.is_small:
-                piece.answer_bytes[:] = mean[:size]
+                piece.answer_bytes[:] = values
             else:  # numpy takes longer to call, but releases the GIL
-                np.copyto(np.asarray(piece.answer_bytes), mean[:size])
+                np.copyto(np.asarray(piece.answer_bytes), values)
                 if not has_finite_values(piece.answer):
                     self._are_chunks_finite = False
-            mean = mean[size:]
-        return not mean
 
     def _sent_bytes(self, piece: _Piece) -> memoryview:
         if self.stripes is None or not piece.num_blocks:
@@ -225,8 +223,13 @@ class Slices:
         return piece.sent.take(self.stripes, axis=1).data.cast("B")
 
 
-def _join(pieces: list[memoryview]) -> memoryview:
-    return pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
+def _split_into(content: Pieces, sizes: list[int]) -> Pieces | None:
+    """Returns pieces of these sizes. The content has them already, or is all of them in one."""
+    if [*map(len, content)] == sizes:
+        return content
+    if len(content) != 1 or len(content[0]) != sum(sizes):
+        return None
+    return [content[0][begin:end] for begin, end in itertools.pairwise(itertools.accumulate(sizes, initial=0))]
 
 
 @dataclass(slots=True)
@@ -267,7 +270,7 @@ class MessageSlicer:
         self._round = self._num_axes = 0  # of the latest all-reduce, and of the latest complete one
         self._residual: _Residual | None = None  # of the all-reduce in flight
 
-    def early_parts(self, sent: Tensor, plan: RoundPlan, members: Sequence[str], *, round: int) -> dict[str, bytes]:
+    def early_parts(self, sent: Tensor, plan: RoundPlan, members: Sequence[str], *, round: int) -> dict[str, Pieces]:
         """Returns the parts that travel with the headers, by owner. It assumes that the group will accept `plan`."""
         if plan.is_listening:
             return {}
@@ -275,7 +278,7 @@ class MessageSlicer:
         if not cut.is_small:
             return {}
         slices = zip(_owners(members, plan.format), cut.slices, strict=True)
-        return {owner: b"".join([each.sent_bytes for each in pieces]) for owner, (pieces,) in slices}
+        return {owner: [each.sent_bytes for each in pieces] for owner, (pieces,) in slices}
 
     def split(self, sent: Tensor, decision: RoundDecision, *, round: int) -> Slices:
         """Returns the slices of the message `sent`, uint8."""

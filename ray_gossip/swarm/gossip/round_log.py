@@ -95,7 +95,7 @@ class DecisionLog:
     def _log_pace(self, axis: int, sent: RoundPlan, agreed: RoundPlan) -> None:
         timer, bits = self._pacer.timer, agreed.pace.waiting_bits
         interval = 1 if bits else agreed.pace.interval_steps or timer.interval_before_round(timer.next_round)
-        topic, work_s = f"pace of axis {axis}", max(timer.usual_work_s, timer.slowest_work_s)
+        topic, work_s = f"pace of axis {axis}", timer.usual_work_s
         if self._gossip.has_auto_interval and self._changes.needs_line(topic, (bits, interval)):
             state = f"each step waits for {bits} bits" if bits else f"an interval of {interval:g}, without waits"
             why = f"step {_ms(timer.slowest_step_s)}, work {_ms(work_s)}, all-reduce {_ms(timer.usual_allreduce_s)}"

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.link.shared_memory import SharedBuffers
+from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import plan_from_wire, plan_to_wire
@@ -63,6 +63,7 @@ class RoundLink:
     def __init__(self, memory: SharedBuffers, request_event: int, result_event: int) -> None:
         self._request, self._result = (each.numpy().data for each in (memory.request, memory.result[8:]))
         self._answered_round = memory.result.numpy().data[:8].cast("q")
+        self._signals = SharedSignals(memory.signals)
         self.request_event = request_event
         self.result_event = result_event
         self._poll = select.poll()
@@ -114,6 +115,7 @@ class RoundLink:
 
     def interrupt(self, why: str) -> None:
         """Fails the round in flight and all later ones, because the network process has ended."""
+        self._signals.memory_version += 1  # groupmates may still read the message, which the trainer will overwrite
         self._exit_reason = why
         os.eventfd_write(self.result_event, 1)
 

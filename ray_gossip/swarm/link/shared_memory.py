@@ -41,7 +41,7 @@ class _Signal:
 
 
 class SharedSignals:
-    """Integers in shared memory. With two exceptions, only one process writes each of them.
+    """Integers in shared memory. With three exceptions, only one process writes each of them.
 
     Args:
         values: int64, at least as many as there are signals.
@@ -51,6 +51,7 @@ class SharedSignals:
     _active_until_ns = _Signal(0)  # until when the trainer was in a local step or a round
     _usual_step_ns = _Signal(1)
     _running_step_ns = _Signal(2)
+    _usual_work_ns = _Signal(13)
     last_started_round = _Signal(3)  # the network process gets the request only after the state is encoded
     is_between_steps = _Signal(4)  # the trainer's device has finished a step, and not begun the next
     awaits_groupmates = _Signal(11)  # see `Round`
@@ -61,9 +62,15 @@ class SharedSignals:
     has_heartbeat = _Signal(8)  # the trainer resets it
     _missing = _Signal(9)  # the trainer resets it before each round
     num_long_pauses = _Signal(10)  # in which the others have stopped waiting for the trainer
+    memory_version = _Signal(12)  # see `node_memory.py`. The trainer raises it if the network process dies
 
     def __init__(self, values: NDArray[np.int64]) -> None:
         self._values = values.data  # read and written at every local step: as an array it would take longer
+
+    @classmethod
+    def at_start_of(cls, memory: memoryview) -> SharedSignals:
+        """Returns the signals in the bytes of another peer's `SharedBuffers`."""
+        return cls(np.frombuffer(memory, np.int64, _NUM_SIGNALS))
 
     def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
@@ -87,6 +94,9 @@ class SharedSignals:
         self.record_activity()
         self._usual_step_ns = int(usual_step_s * 1e9)
         self._running_step_ns = int((usual_step_s - core_wait_s) * 1e9)
+
+    def record_work(self, usual_work_s: float) -> None:
+        self._usual_work_ns = int(usual_work_s * 1e9)
 
     def record_activity(self, *, for_s: float = 0.0) -> None:
         """Records that the trainer works on a round for up to `for_s`, so that groupmates keep waiting for it."""
@@ -113,6 +123,11 @@ class SharedSignals:
     def running_step_s(self) -> float:
         """The usual duration of a local step, without its waits for a core."""
         return self._running_step_ns / 1e9
+
+    @property
+    def usual_work_s(self) -> float:
+        """The usual time that the trainer needs to encode and to apply a round."""
+        return self._usual_work_ns / 1e9
 
     @property
     def usual_step_s(self) -> float:

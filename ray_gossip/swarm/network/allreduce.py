@@ -2,7 +2,11 @@
 
 The state is cut into one slice per member. Each member sends every other member that member's slice, averages its own
 slice, and sends the mean back, chunk by chunk. It sends only a few parts more than it has got means, so a receiver can
-always read on. The data thread does all work for a small message, and hands the chunks of a large one to other threads.
+always read on. The data thread does all work itself, and shares it with other threads only where it is large.
+
+A groupmate on the same machine gets only the location of a chunk (`node_memory.py`). A sender's parts stay as they are
+until it has all means. An owner's means stay until the groupmates have released them. That is one more message, which
+costs more than a small mean does on the channel.
 
 A member that misses anything gives up and tells the others which member caused it. Those that still miss a part give up
 too, so nobody waits for a timeout. There is no commit step: a member that has already sent and received everything
@@ -16,14 +20,14 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
-from concurrent.futures import Future
-from functools import partial
+from typing import NamedTuple
 
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
-from ray_gossip.swarm.codec.slices import Slices
+from ray_gossip.swarm.codec.slices import Pieces, Slices
 from ray_gossip.swarm.network.channel import Buffer, MessageKind
+from ray_gossip.swarm.network.node_memory import Located
 from ray_gossip.swarm.network.poller import Connection, Inbox, Poller
-from ray_gossip.swarm.protocol.messages import AbortMessage, Header, header_to_wire, to_wire
+from ray_gossip.swarm.protocol.messages import AbortMessage, Header, MalformedMessageError, header_to_wire, to_wire
 from ray_gossip.system.usage import count_cores
 
 logger = logging.getLogger(__name__)
@@ -37,6 +41,35 @@ _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
 _RECENT_SAMPLES = 16
 _SUSPENDED_S = 1.0  # a longer gap between two polls; the others may go on without a member that is silent so long
 _LATE_FACTOR, _LATE_MARGIN_S = 1.5, 0.002  # all means wait for the parts on a slow link, and then its own passes it
+_MEAN_COST = 4  # averaging a byte of a part takes about as long as sending so many
+
+_SHARED_KINDS = {MessageKind.PART: MessageKind.SHARED_PART, MessageKind.MEAN: MessageKind.SHARED_MEAN}
+_PART_KINDS = (MessageKind.PART, MessageKind.SHARED_PART)
+
+
+def send_proposal(poller: Poller, connection: Connection, header: bytes, early_part: Pieces | None) -> int:
+    """Sends the header of a standing group, and a small part with it. Returns the bytes, as if all had travelled."""
+    if early_part is None:
+        return connection.channel.send(MessageKind.HEADER, header)
+    if (location := _locate(poller, connection, early_part)) is None:
+        return connection.channel.send(MessageKind.HEADER, b"".join([header, *early_part]))
+    return connection.channel.send(MessageKind.SHARED_HEADER, header + location) + sum(map(len, early_part))
+
+
+def _locate(poller: Poller, connection: Connection, pieces: Pieces) -> bytes | None:
+    """Returns the location of pieces, if the other end of the connection can read them there."""
+    if poller.memory is None or connection.channel.memory is None:
+        return None
+    return poller.memory.locate(pieces)
+
+
+class _Chunk(NamedTuple):
+    """A part or a mean that has arrived."""
+
+    sender: str
+    position: int  # among the chunks of its slice
+    pieces: Pieces
+    located: Located | None  # if it lies in the sender's memory
 
 
 class _Groupmate:
@@ -50,7 +83,8 @@ class _Groupmate:
         self.num_parts_sent = self.num_parts_received = self.num_means_sent = self.num_means_received = 0
         self.bytes_sent = 0
         self.answered_at = 0.0  # when its latest mean has arrived
-        self.sending: Future[None] | None = None
+        self.owes_release = False  # it reads means in this peer's memory
+        self.awaits_release = False  # this peer reads means in its memory
 
 
 class AllReduce:
@@ -85,10 +119,9 @@ class AllReduce:
         self._mates = [_Groupmate(each, num_chunks=len(slices.chunks[member])) for member, each in connections.items()]
         self._window = max(_MIN_WINDOW, _GROUP_WINDOW // len(slices.chunks))
         self._num_senders = len(slices.part_bits) - (own in slices.part_bits)  # groupmates that do not listen
-        self._parts: list[dict[str, memoryview]] = [{} for _ in slices.chunks[own]]  # by chunk and member
-        self._means: dict[int, dict[str, memoryview]] = {}  # the same, until they are sent
-        self._num_averaged = 0  # chunks, including those on which a thread still works
-        self._averaging = deque[Future[None]]()
+        self._parts: list[list[_Chunk]] = [[] for _ in slices.chunks[own]]  # by chunk
+        self._means: list[dict[str, Pieces]] = []  # by chunk and member, until they are sent
+        self._chunk_bytes = slices.num_bytes // sum(map(len, slices.chunks.values()))
         self._observed_failures: dict[str, Cause] = {}  # by member
         self._verdicts: dict[str, AbortMessage] = {}  # of members that gave up
         self._began_at = 0.0
@@ -143,7 +176,7 @@ class AllReduce:
         longest_gap_s = 0.0
         num_moved, poll_s = 0, min(_POLL_S, timeout.cap_s)
         while not self._advance():
-            self._poller.poll(poll_s)
+            self._poller.poll(0 if self._find_ready_chunks() else poll_s)
             if (now := time.monotonic()) >= checked_at + poll_s:
                 longest_gap_s = max(longest_gap_s, now - checked_at)
                 checked_at, before, num_moved = now, num_moved, self._count_moved_bytes()
@@ -158,13 +191,12 @@ class AllReduce:
 
         if self.is_complete and not self._is_final and max(longest_gap_s, time.monotonic() - checked_at) > _SUSPENDED_S:
             self._check_others_have_waited()
-        for mate in self._mates:
-            if mate.inbox is not None:
-                mate.inbox.on_chunk = None  # the answer must not change any more
         if self.is_complete:
             timeout.record(time.monotonic() - self._began_at, self._slices.num_bytes)
+            self._wait_for_releases()
         else:
             self._give_up()
+        self._poller.revoke_locations()
         for mate in self._mates:
             mate.connection.is_in_use = mate.connection.is_busy = False
             if mate.connection.has_ended or not self.is_complete:
@@ -172,50 +204,65 @@ class AllReduce:
 
     def _begin(self) -> None:
         slices = self._slices
+        self._poller.chunk_bytes = self._chunk_bytes
         for mate in self._mates:
             mate.connection.is_in_use = True
-            mate.connection.is_busy = not slices.is_small
+            mate.connection.is_busy = not slices.is_small and mate.connection.channel.memory is None
             if mate.peer_id not in self._proposed_to:
                 self._send(mate, MessageKind.HEADER, header_to_wire(self._header))
             if self._own not in slices.part_bits or (mate.peer_id in self._proposed_to and self._own in slices.early):
                 mate.num_parts_sent = mate.num_chunks
-            else:  # before this peer averages anything, since the others wait for its parts
-                self._send_what_is_ready(mate)
+        self._send_what_is_ready()  # before this peer averages anything, since the others wait for its parts
         if len(self._mates) + 1 < len(slices.chunks):
             for member in slices.chunks.keys() - {self._own, *(mate.peer_id for mate in self._mates)}:
                 self._blame(member, Code.LOST)
 
     def _advance(self) -> bool:
         """Does all work that needs no waiting. Returns whether the all-reduce has completed or failed."""
-        for mate in self._mates:
-            self._receive(mate)
+        self._receive()
+        if not self._observed_failures:
+            self._average_ready_chunks()
         if self._observed_failures:
             return True
-        # Wait for all headers first. A listener that gets its mean early would overwrite its header with the next.
-        if len(self._weights) > len(self._mates):
-            self._average_ready_chunks()
-        self.is_complete = all([self._send_what_is_ready(mate) for mate in self._mates])  # noqa: C419 - to all of them
+
+        self._send_what_is_ready()
+        unfinished = [mate for mate in self._mates if not self._is_finished_with(mate)]
+        for mate in unfinished:
+            self._check_connection(mate)
+        self.is_complete = not unfinished
         return self.is_complete or bool(self._observed_failures or self._verdicts)
 
-    def _receive(self, mate: _Groupmate) -> None:
-        if mate.inbox is None:
-            mate.inbox = self._take_inbox(mate.peer_id)
-            if mate.inbox is not None and not self._slices.is_small:
-                mate.inbox.on_chunk = partial(self._store_chunk, mate)
-        while mate.inbox is not None and mate.inbox.messages:
-            self._store_chunk(mate, *mate.inbox.messages.popleft())
+    def _is_finished_with(self, mate: _Groupmate) -> bool:
+        has_sent_all = mate.num_parts_sent == mate.num_chunks and mate.num_means_sent == len(self._parts)
+        has_received_all = mate.num_means_received == mate.num_chunks and not mate.awaits_release
+        return has_sent_all and has_received_all and not mate.connection.channel.unsent
 
-    def _store_chunk(self, mate: _Groupmate, kind: int, payload: memoryview) -> None:
-        """Stores a member's next part or mean. Several threads may do so at once, for different members."""
-        slices, member = self._slices, mate.peer_id
-        if kind == MessageKind.MEAN and slices.store_mean(member, mate.num_means_received, payload):
-            mate.num_means_received += 1
-            mate.answered_at = time.monotonic()
-        elif kind == MessageKind.PART and slices.is_part(member, mate.num_parts_received, payload):
-            self._parts[mate.num_parts_received][member] = payload
-            mate.num_parts_received += 1
-        else:
-            self._blame(member, Code.BAD_PART)
+    def _wait_for_releases(self) -> None:
+        """Waits while groupmates copy this peer's means. One that comes later notices that, and fails alone."""
+        deadline = time.monotonic() + _MIN_DEADLINE_S
+        while any(mate.owes_release and not mate.connection.has_ended for mate in self._mates):
+            if (left_s := deadline - time.monotonic()) <= 0:
+                return
+            self._poller.poll(left_s)
+            for mate in self._mates:
+                if mate.inbox is not None and mate.inbox.messages:  # nothing else is left to come
+                    mate.owes_release = False
+
+    # ---- receiving ------------------------------------------------------------------------------------------------
+
+    def _receive(self) -> None:
+        """Keeps the parts that have arrived, and copies the means into the answer."""
+        means: list[_Chunk] = []
+        for mate in self._mates:
+            if mate.inbox is None:
+                mate.inbox = self._take_inbox(mate.peer_id)
+            while mate.inbox is not None and mate.inbox.messages:
+                try:
+                    self._take_message(mate, mate.inbox, means)
+                except MalformedMessageError:
+                    self._blame(mate.peer_id, Code.BAD_PART)
+        if means:
+            self._poller.map(self._store_mean, means, num_bytes=len(means) * self._chunk_bytes)
 
     def _take_inbox(self, member: str) -> Inbox | None:
         """Returns what a member sends for this all-reduce, once its header is there."""
@@ -228,75 +275,114 @@ class AllReduce:
         if group_id != self._header.group_id or (self._equal_weights and self._weights[member] != self._header.weight):
             self._blame(member, Code.BAD_PART)
         if proposal is not None and member in self._slices.early:
-            inbox.messages.appendleft((MessageKind.PART, inbox.early_part))
+            inbox.messages.appendleft(inbox.early_part)
         return inbox
 
-    def _average_ready_chunks(self) -> None:
-        while self._num_averaged < len(self._parts) and len(self._parts[self._num_averaged]) == self._num_senders:
-            if self._slices.is_small:
-                self._average(self._num_averaged)
-            else:
-                while self._averaging and self._averaging[0].done():
-                    self._averaging.popleft()
-                if len(self._averaging) >= count_cores():
-                    return
-                self._averaging.append(self._submit(self._average, self._num_averaged))
-            self._num_averaged += 1
+    def _take_message(self, mate: _Groupmate, inbox: Inbox, means: list[_Chunk]) -> None:
+        """Adds a member's next message to the parts or to `means`. Raises MalformedMessageError."""
+        kind, payload = inbox.messages.popleft()
+        if kind == MessageKind.RELEASE:
+            mate.owes_release = False
+            return
 
-    def _average(self, index: int) -> None:
-        parts, self._parts[index] = self._parts[index], {}
+        member, located, content = mate.peer_id, None, [payload]
+        if kind in _SHARED_KINDS.values():
+            if (memory := inbox.connection.channel.memory) is None:
+                raise MalformedMessageError("the memory is not shared")
+            located = memory.find(payload)
+            content = located.pieces
+
+        if kind in _PART_KINDS:
+            if (pieces := self._slices.split_part(member, mate.num_parts_received, content)) is None:
+                raise MalformedMessageError("it owes no such part")
+            self._parts[mate.num_parts_received].append(_Chunk(member, mate.num_parts_received, pieces, located))
+            mate.num_parts_received += 1
+        else:
+            if (pieces := self._slices.split_mean(member, mate.num_means_received, content)) is None:
+                raise MalformedMessageError("it owes no such mean")
+            means.append(_Chunk(member, mate.num_means_received, pieces, located))
+            mate.num_means_received += 1
+            mate.answered_at = time.monotonic()
+            mate.awaits_release |= located is not None
+
+    def _store_mean(self, mean: _Chunk) -> None:
+        self._slices.store_mean(mean.sender, mean.position, mean.pieces)
+        self._check_intact(mean)
+
+    def _check_intact(self, chunk: _Chunk) -> None:
+        """Call it after reading a chunk."""
+        if chunk.located is not None and not chunk.located.is_intact:
+            self._blame(chunk.sender, Code.HAD_ENDED)
+
+    # ---- averaging ------------------------------------------------------------------------------------------------
+
+    def _find_ready_chunks(self) -> range:
+        """Returns the next chunks of which all parts are here, but only as many as the cores can take at once."""
+        first = end = len(self._means)
+        # Wait for all headers first. A listener that gets its mean early would overwrite its header with the next.
+        if len(self._weights) > len(self._mates):
+            while end < len(self._parts) and len(self._parts[end]) == self._num_senders:
+                end += 1
+        return range(first, end if end <= first + 1 else min(end, first + count_cores()))
+
+    def _average_ready_chunks(self) -> None:
+        if ready := self._find_ready_chunks():
+            num_bytes = _MEAN_COST * len(ready) * len(self._slices.part_bits) * self._chunk_bytes
+            self._means += self._poller.map(self._average, ready, num_bytes=num_bytes)
+
+    def _average(self, index: int) -> dict[str, Pieces]:
+        parts, self._parts[index] = self._parts[index], []
         try:
-            self._means[index] = self._slices.average(index, parts, self._weights)
+            means = self._slices.average(index, {part.sender: part.pieces for part in parts}, self._weights)
         except Exception as error:  # the others must learn that this peer cannot continue
             logger.warning("could not average a slice", exc_info=True)
             self._blame(self._own, Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS])
+            return {}
+        for part in parts:
+            self._check_intact(part)
+        return means
 
-    def _send_what_is_ready(self, mate: _Groupmate) -> bool:
-        """Returns whether the exchange with this member is complete."""
-        if mate.sending is not None:
-            if not mate.sending.done():
-                return False
-            mate.sending.result()
-            mate.sending = None
+    # ---- sending --------------------------------------------------------------------------------------------------
 
-        if self._slices.is_small:
-            self._send_chunks(mate)
-        elif self._next_kind(mate) is not None:
-            mate.sending = self._submit(self._send_chunks, mate)
-            return False
-
-        has_sent_all = mate.num_parts_sent == mate.num_chunks and mate.num_means_sent == len(self._parts)
-        if has_sent_all and mate.num_means_received == mate.num_chunks and not mate.connection.channel.unsent:
-            return True
-        self._check_connection(mate)
-        return False
+    def _send_what_is_ready(self) -> None:
+        if mates := [mate for mate in self._mates if self._next_kind(mate) is not None]:
+            num_encrypted = sum(mate.connection.is_busy for mate in mates)
+            self._poller.map(self._send_messages, mates, num_bytes=num_encrypted * self._chunk_bytes)
 
     def _next_kind(self, mate: _Groupmate) -> MessageKind | None:
-        """Returns whether a part or a mean can go to this member now, or None."""
+        """Returns what can go to this member now, if anything."""
         if mate.connection.channel.unsent:
             return None
         if mate.num_parts_sent < min(mate.num_chunks, mate.num_means_received + self._window):
             return MessageKind.PART
-        return MessageKind.MEAN if mate.num_means_sent in self._means else None
+        if mate.num_means_sent < len(self._means):
+            return MessageKind.MEAN
+        return MessageKind.RELEASE if mate.awaits_release and mate.num_means_received == mate.num_chunks else None
 
-    def _send_chunks(self, mate: _Groupmate) -> None:
-        """Sends all chunks that can go, because each handover to a worker costs the data thread time."""
+    def _send_messages(self, mate: _Groupmate) -> None:
         while (kind := self._next_kind(mate)) is not None:
             if kind == MessageKind.PART:
-                payload = self._slices.part(mate.peer_id, mate.num_parts_sent)
                 mate.num_parts_sent += 1
-            else:
-                payload = self._means[mate.num_means_sent].pop(mate.peer_id)
+                self._send_chunk(mate, kind, self._slices.part(mate.peer_id, mate.num_parts_sent - 1))
+            elif kind == MessageKind.MEAN:
                 mate.num_means_sent += 1
-            self._send(mate, kind, payload)
+                self._send_chunk(mate, kind, self._means[mate.num_means_sent - 1].pop(mate.peer_id))
+            else:
+                mate.awaits_release = False
+                self._send(mate, kind, b"")
+
+    def _send_chunk(self, mate: _Groupmate, kind: MessageKind, pieces: Pieces) -> None:
+        is_small_mean = kind == MessageKind.MEAN and self._slices.is_small
+        location = None if is_small_mean else _locate(self._poller, mate.connection, pieces)
+        if location is None:
+            self._send(mate, kind, pieces[0] if len(pieces) == 1 else b"".join(pieces))
+            return
+        self._send(mate, _SHARED_KINDS[kind], location)
+        mate.bytes_sent += sum(map(len, pieces))  # so that a run's bytes do not depend on where its peers are
+        mate.owes_release |= kind == MessageKind.MEAN
 
     def _send(self, mate: _Groupmate, kind: MessageKind, payload: Buffer) -> None:
         mate.bytes_sent += mate.connection.channel.send(kind, payload)
-
-    def _submit(self, work: Callable[..., None], *arguments: object) -> Future[None]:
-        future = self._poller.threads.submit(work, *arguments)
-        future.add_done_callback(lambda _: self._poller.wake())
-        return future
 
     # ---- failures -------------------------------------------------------------------------------------------------
 
@@ -335,7 +421,7 @@ class AllReduce:
     def _find_awaited_members(self) -> list[str]:
         """Returns members whose parts are missing, or else those whose means are, or else those that do not read."""
         senders = [mate for mate in self._mates if mate.peer_id in self._slices.part_bits]
-        missing = [mate for mate in senders if mate.num_parts_received == self._num_averaged < len(self._parts)]
+        missing = [mate for mate in senders if mate.num_parts_received == len(self._means) < len(self._parts)]
         missing += [mate for mate in self._mates if mate.inbox is None]
         unanswered = [mate for mate in self._mates if mate.num_means_received < mate.num_chunks]
         unread = [mate for mate in self._mates if mate.connection.channel.unsent]
@@ -343,8 +429,6 @@ class AllReduce:
 
     def _give_up(self) -> None:
         """Tells the other members whom this peer blames for the failure, and collects their verdicts."""
-        for work in filter(None, [*self._averaging, *(mate.sending for mate in self._mates)]):
-            self._poller.wait(work)
         found = self.failures
         verdict = AbortMessage(*next(iter(found.items()), ("", None)))
         if self._own in self._observed_failures:

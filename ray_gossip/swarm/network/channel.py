@@ -26,6 +26,7 @@ import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from ray_gossip.swarm.network.node_memory import GroupmateMemory
 from ray_gossip.swarm.network.parallel_tcp import ParallelTcp, ask_for_bbr, is_far, read_tcp_info
 
 KEY_BYTES = 16
@@ -52,6 +53,10 @@ class MessageKind(IntEnum):
     MEAN = 3  # the mean of a chunk
     VOID = 4  # the sender gives up the all-reduce and the channel, and says why
     PACKET = 5  # of the protocol
+    SHARED_PART = 6  # the location of a part in the sender's memory
+    SHARED_MEAN = 7  # the same for a mean
+    SHARED_HEADER = 8  # a header that the location of its small part follows
+    RELEASE = 9  # the sender has copied all shared means, so that their owner may overwrite them
 
 
 def _ciphers_and_nonces(key: bytes, is_from_dialer: bool) -> Iterator[tuple[AESGCM, bytes]]:
@@ -73,6 +78,7 @@ class Channel:
         on_backlog: is called when `unsent` fills or empties, with whether to call `flush` once the socket has room.
         is_far: it is direct, and has a long round trip.
         parallel: carries it, if it has several connections.
+        memory: of the other end, if the two can read each other's.
     """
 
     def __init__(self, connection: socket.socket, key: bytes, *, is_dialer: bool) -> None:
@@ -89,6 +95,7 @@ class Channel:
         self.is_direct = connection.family != socket.AF_UNIX  # a libp2p stream is a socket to the local daemon
         self.is_far = self.is_direct and is_far(connection)
         self.parallel: ParallelTcp | None = None
+        self.memory: GroupmateMemory | None = None
         if self.is_direct:
             _set_tcp_options(connection, is_far=self.is_far)
 
@@ -166,6 +173,7 @@ class Channel:
         with self._lock:
             self.abort()
             self._socket.close()
+            self.memory = None  # or that of a dead peer would wait for the garbage collector
 
     def _decrypt(self, wire: memoryview) -> list[tuple[int, memoryview]]:
         messages = []

@@ -8,6 +8,8 @@ Both ends of a stream keep dialing in the background, because a firewall may let
 that succeeds becomes the stream's *successor*. Each end sends on it from its next all-reduce on, and reads the stream
 until that falls silent, so no message is lost in the switch.
 
+Peers of one machine also map each other's memory when they open a direct connection (`node_memory.py`).
+
 A download opens a connection of its own in the same way, but keeps a stream.
 """
 
@@ -15,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import ipaddress
 import logging
 import os
@@ -32,6 +35,7 @@ from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.network.channel import KEY_BYTES, Channel, accept, dial, handshake
 from ray_gossip.swarm.network.emulated_link import EmulatedLink
+from ray_gossip.swarm.network.node_memory import Handover
 from ray_gossip.swarm.network.parallel_tcp import MAX_CONNECTIONS, ParallelTcp, count_connections
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.protocol.messages import (
@@ -42,6 +46,7 @@ from ray_gossip.swarm.protocol.messages import (
     to_wire,
 )
 from ray_gossip.system.addresses import PortReserver
+from ray_gossip.system.linux import machine_id
 from ray_gossip.system.log import suppress_and_log
 
 logger = logging.getLogger(__name__)
@@ -198,12 +203,26 @@ class ConnectionPool:
             await self._send_connect_request(peer_id, request)  # any request connects the two daemons
             address = await self._peer_ip_address(peer_id)
 
-        reply = await self._send_connect_request(peer_id, request._replace(address=address))
+        request = request._replace(address=address, machine_id=machine_id() if self._may_share_memory(request) else "")
+        reply = await self._send_connect_request(peer_id, request)
         if reply.port:
             count = self._limit_connections(peer_id, reply.max_connections)
             with suppress_and_log(logger, f"dial {address} port {reply.port}", OSError):
-                return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S, count)
+                handover = Handover(reply.key, is_dialer=True) if request.machine_id and reply.offers_memory else None
+                dialing = functools.partial(dial, address, reply.port, reply.key, _DIAL_S, count)
+                return await self._run_in_thread(self._open_and_share_memory, dialing, handover)
         return None
+
+    def _may_share_memory(self, request: ConnectRequest) -> bool:
+        return self.poller.memory is not None and self.emulated_link is None and not request.is_for_download
+
+    def _open_and_share_memory(self, open_channel: Callable[[], Channel], handover: Handover | None) -> Channel:
+        if handover is None or self.poller.memory is None:
+            return open_channel()
+        with contextlib.closing(handover):
+            channel = open_channel()
+            channel.memory = handover.finish(self.poller.memory, within_s=CONNECT_S)
+        return channel
 
     def _limit_connections(self, peer_id: str, wanted: int) -> int:
         """Returns 1 if the previous channel to this peer had several connections that did not work."""
@@ -258,8 +277,11 @@ class ConnectionPool:
         with suppress_and_log(logger, f"listen on {wanted.address}", OSError, ValueError, SwarmError):
             listening, ports = self._open_listener(wanted.address)
             self._listening[peer_id, wanted.is_for_download] = listening
-            reply = reply._replace(port=listening.getsockname()[1])
-            task = asyncio.create_task(self._accept_direct_connection(peer_id, listening, ports, wanted, reply))
+            offers_memory = self._may_share_memory(wanted) and wanted.machine_id == machine_id()
+            handover = Handover(reply.key, is_dialer=False) if offers_memory else None
+            reply = reply._replace(port=listening.getsockname()[1], offers_memory=offers_memory)
+            accepting = self._accept_direct_connection(peer_id, listening, ports, wanted, reply, handover)
+            task = asyncio.create_task(accepting)
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(reply)])
@@ -288,10 +310,17 @@ class ConnectionPool:
             raise
 
     async def _accept_direct_connection(
-        self, peer_id: str, listening: socket.socket, ports: PortReserver, wanted: ConnectRequest, reply: ConnectReply
+        self,
+        peer_id: str,
+        listening: socket.socket,
+        ports: PortReserver,
+        wanted: ConnectRequest,
+        reply: ConnectReply,
+        handover: Handover | None,
     ) -> None:
+        accepting = functools.partial(accept, listening, reply.key, CONNECT_S / 2, reply.max_connections)
         try:
-            channel = await self._run_in_thread(accept, listening, reply.key, CONNECT_S / 2, reply.max_connections)
+            channel = await self._run_in_thread(self._open_and_share_memory, accepting, handover)
         except OSError:  # the dialer falls back on libp2p
             return
         finally:

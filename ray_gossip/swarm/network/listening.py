@@ -10,6 +10,7 @@ to catch up. The answers that it fetches for that reach the trainer in the same 
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Sequence
 
@@ -57,6 +58,7 @@ class Listener:
         self._num_own_rounds = 0
         self._sent_at = Counter[int]()  # by axis: that number, when the trainer has last sent along it
         self._matchmaking_s = 0.0  # of the latest round
+        self._ended_at_s = -math.inf  # the same
         self._missed: list[MissedRound] = []
 
     def can_reach(self, round: int) -> bool:
@@ -81,7 +83,9 @@ class Listener:
         if not intervals_s:
             return math.inf
         interval_s = min(intervals_s)
-        if (wait_s := self._wait_for_trainer_s(interval_s, trainer)) > 0:
+        # The trainer must apply each missed mean. If they came faster than its own rounds can, it would never train.
+        pause_s = self._ended_at_s + trainer.usual_work_s - time.monotonic()
+        if (wait_s := max(pause_s, self._wait_for_trainer_s(interval_s, trainer))) > 0:
             return wait_s
 
         plan = RoundPlan(
@@ -150,6 +154,7 @@ class Listener:
     def _follow(self, result: RoundResult) -> None:
         """Changes the id of a reference as the trainer will."""
         self._next_round, self._matchmaking_s = result.round + 1, result.matchmaking_s
+        self._ended_at_s = time.monotonic()
         axis, agreed = self._axis(result.round), result.plan
         self._lone_axes.discard(axis)
         if result.causes and Code.SCHEDULED_ALONE in cause_codes(result.causes):

@@ -75,6 +75,7 @@ from ray_gossip.swarm.network.gradient_rounds import GradientRoundRunner
 from ray_gossip.swarm.network.hivemind_matchmaking import WINDOW_S
 from ray_gossip.swarm.network.listening import Listener
 from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger, do_all_refuse
+from ray_gossip.swarm.network.node_memory import OwnMemory
 from ray_gossip.swarm.network.peer_indices import claim_index
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.network.reachability import Reachability
@@ -399,7 +400,7 @@ class NetworkServer(Commands):
             group_size=gossip.resolved_group_size,
             count_peers=lambda: max(self._settings.num_peers, len(self._membership.view.present)),
             serve_download=lambda peer_id, channel: self._donor.serve(peer_id, channel),
-            poller=Poller(self._membership.own.peer_id),
+            poller=Poller(self._membership.own.peer_id, OwnMemory(self._memory)),
             emulated_link=self._emulated_link,
         )
         self._messenger: Messenger = Messenger(

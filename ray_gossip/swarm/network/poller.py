@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import functools
+import itertools
 import logging
 import os
 import select
 import threading
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TypeVar
 
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.network.channel import OVERHEAD_BYTES, Channel, MessageKind
+from ray_gossip.swarm.network.node_memory import OwnMemory
 from ray_gossip.swarm.protocol.messages import (
     AbortMessage,
     Header,
@@ -31,8 +32,15 @@ logger = logging.getLogger(__name__)
 _MAX_PACKET_BYTES = 4096
 _MAX_QUEUED = 256  # messages of one peer; an all-reduce sends far fewer ahead
 _MAX_CONNECTIONS = 256  # with random groups, each peer eventually meets all others
+_EARLY_PART_KINDS: dict[int, int] = {  # by the kind of the header
+    MessageKind.HEADER: MessageKind.PART,
+    MessageKind.SHARED_HEADER: MessageKind.SHARED_PART,
+}
+_THREAD_BYTES = 2**21  # less work is not worth the handover to another thread
 
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
+_Received = list[tuple[int, memoryview]] | OSError
 
 
 @dataclass(slots=True, eq=False)
@@ -55,10 +63,8 @@ class Inbox:
 
     connection: Connection
     header: Header
-    early_part: memoryview
+    early_part: tuple[int, memoryview]  # as a message of its own
     messages: deque[tuple[int, memoryview]]
-    # If set, it gets the next parts and means in place of `messages`, in the thread that has decrypted them.
-    on_chunk: Callable[[int, memoryview], None] | None = None
 
     @property
     def has_begun(self) -> bool:
@@ -69,7 +75,11 @@ class Inbox:
 class Poller:
     """Owns the channels. Other threads may call only the first four methods.
 
+    Args:
+        memory: which groupmates on this machine may read.
+
     Attributes:
+        chunk_bytes: the usual size of what busy connections carry.
         threads: one for each core. Their work must never wait for a peer, or a large group would deadlock.
         connections: by peer id, the one on which to send.
         inboxes: by peer id, until an all-reduce takes them.
@@ -78,8 +88,10 @@ class Poller:
         on_header, on_packet, on_lost: get the peer id, in the data thread.
     """
 
-    def __init__(self, own: str) -> None:
+    def __init__(self, own: str, memory: OwnMemory | None = None) -> None:
         self.own = own
+        self.memory = memory
+        self.chunk_bytes = 0
         self.threads = ThreadPoolExecutor(count_cores(), "all-reduce")
         self.connections: dict[str, Connection] = {}
         self.inboxes: dict[str, Inbox] = {}
@@ -141,12 +153,25 @@ class Poller:
                 connection.channel.flush()
             self.read(connection)
 
-        # Several cores work, and this thread waits for all. So no chunk is stored after its all-reduce has ended.
         if busy:
-            reads: list[Callable[[], list[tuple[int, memoryview]]]] = [functools.partial(_move_chunks, busy[0])]
-            reads += [self.threads.submit(_move_chunks, each).result for each in busy[1:]]
-            for connection, read in zip(busy, reads, strict=True):
-                self.read(connection, read)
+            received = self.map(_write_and_receive, busy, num_bytes=len(busy) * self.chunk_bytes)
+            for connection, messages in zip(busy, received, strict=True):
+                self._handle(connection, messages)
+
+    def map(self, work: Callable[[_Item], _Result], items: Sequence[_Item], *, num_bytes: int) -> list[_Result]:
+        """Does brief work on all items, in as many threads as its bytes are worth. This one takes a share."""
+        num_threads = min(len(items), num_bytes // _THREAD_BYTES)
+        if num_threads <= 1:
+            return [*map(work, items)]
+
+        num_threads = min(num_threads, count_cores())
+        cuts = [len(items) * index // num_threads for index in range(num_threads + 1)]
+        own, *others = (map(work, items[begin:end]) for begin, end in itertools.pairwise(cuts))
+        futures = [self.threads.submit(list, share) for share in others]
+        results = [*own]
+        for future in futures:
+            results += future.result()
+        return results
 
     def wait(self, future: Future[_Result]) -> _Result:
         """Returns the result of another thread's work, and reads the channels meanwhile."""
@@ -155,14 +180,22 @@ class Poller:
             self.poll()
         return future.result()
 
-    def read(self, connection: Connection, receive: Callable[[], list[tuple[int, memoryview]]] | None = None) -> None:
+    def read(self, connection: Connection) -> None:
         """Handles the messages that have arrived."""
+        self._handle(connection, _receive(connection))
+
+    def _handle(self, connection: Connection, received: _Received) -> None:
         peer_id = connection.peer_id
+        if isinstance(received, OSError):
+            logger.info("the connection to %s has ended: %r", peer_id, received)
+            return self._end(connection)
         try:
-            for kind, payload in (receive or connection.channel.receive)():
-                if kind == MessageKind.HEADER:
-                    self.inboxes[peer_id] = connection.inbox = Inbox(connection, *header_from_wire(payload), deque())
-                    self.on_header(peer_id, connection.inbox.header)
+            for kind, payload in received:
+                if kind in _EARLY_PART_KINDS:
+                    header, part = header_from_wire(payload)
+                    connection.inbox = Inbox(connection, header, (_EARLY_PART_KINDS[kind], part), deque())
+                    self.inboxes[peer_id] = connection.inbox
+                    self.on_header(peer_id, header)
                 elif kind == MessageKind.PACKET:
                     connection.packet_bytes += len(payload) + OVERHEAD_BYTES
                     self.on_packet(peer_id, bytes(payload))
@@ -173,9 +206,6 @@ class Poller:
                     connection.inbox.messages.append((kind, payload))
                 else:
                     raise MalformedMessageError("it belongs to no all-reduce")
-        except OSError as error:
-            logger.info("the connection to %s has ended: %r", peer_id, error)
-            return self._end(connection)
         except MalformedMessageError:
             return self._end(connection, AbortMessage(peer_id, Cause(Code.BAD_PART)))
         if not self.is_expecting and (inbox := self.inboxes.get(peer_id)) and inbox.connection is connection:
@@ -188,7 +218,13 @@ class Poller:
             inbox.connection.channel.send(MessageKind.VOID, to_wire(AbortMessage(self.own, Cause(Code.HAD_ENDED))))
             self.close(inbox.connection)
 
+    def revoke_locations(self) -> None:
+        """See `OwnMemory.revoke_locations`."""
+        if self.memory is not None:
+            self.memory.revoke_locations()
+
     def stop_expecting(self) -> None:
+        self.revoke_locations()  # those that went with the headers, if no all-reduce has followed
         self.is_expecting = False
         for peer_id in list(self.inboxes):
             self.refuse(peer_id)
@@ -227,14 +263,15 @@ class Poller:
             self._epoll.unregister(connection.channel)
 
 
-def _move_chunks(connection: Connection) -> list[tuple[int, memoryview]]:
-    """Writes and reads a busy connection, in any thread. Returns the messages that are left for the data thread."""
-    channel, inbox = connection.channel, connection.inbox
-    if channel.unsent:
-        channel.flush()
-    messages = channel.receive() or channel.receive()  # the first read of a chunk gets only its beginning
+def _receive(connection: Connection) -> _Received:
+    try:
+        return connection.channel.receive()
+    except OSError as error:
+        return error
 
-    if inbox is not None and inbox.on_chunk is not None and not inbox.messages:  # chunks must keep their order
-        while messages and messages[0][0] in (MessageKind.PART, MessageKind.MEAN):
-            inbox.on_chunk(*messages.pop(0))
-    return messages
+
+def _write_and_receive(connection: Connection) -> _Received:
+    """Serves a busy connection, in any thread."""
+    if connection.channel.unsent:
+        connection.channel.flush()
+    return _receive(connection) or _receive(connection)  # the first read of a chunk gets only its beginning

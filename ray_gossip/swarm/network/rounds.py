@@ -34,9 +34,8 @@ from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.codec.slices import MessageSlicer, Slices
 from ray_gossip.swarm.link.round_link import RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
+from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce, send_proposal
 from ray_gossip.swarm.network.catching_up import CatchUp
-from ray_gossip.swarm.network.channel import MessageKind
 from ray_gossip.swarm.network.connections import CONNECT_S, ConnectionPool
 from ray_gossip.swarm.network.donor import Donor
 from ray_gossip.swarm.network.downloader import TRANSFER_ERRORS
@@ -319,7 +318,7 @@ class RoundRunner:
         parts = self._slicer.early_parts(sent, round.plan, group.members, round=round.number)
         for member in group.members:
             if (connection := self._poller.connections.get(member)) is not None:
-                self._bytes_sent += connection.channel.send(MessageKind.HEADER, wire + parts.get(member, b""))
+                self._bytes_sent += send_proposal(self._poller, connection, wire, parts.get(member))
                 taken[member] = connection
             elif member != self._poller.own:
                 self._poller.on_lost(member)

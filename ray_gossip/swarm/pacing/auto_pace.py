@@ -1,4 +1,4 @@
-"""Applies the rules of `gossip.steps=auto` to one peer's measurements: whether waiting and low rank pay.
+"""Applies the rules of `gossip.steps=auto` to one peer's measurements: whether a step waits for its own round.
 
 Each member's plan names the bits for which its steps can wait (`mixing/pace.py`), and the group takes the fewest.
 """
@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 
 from ray_gossip.config import Config
-from ray_gossip.mixing.pace import PaceChoices, auto_interval, does_low_rank_pay
+from ray_gossip.mixing.pace import PaceChoices, is_worth_waiting
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.round_timing import RECENT_ROUNDS, RoundTimer
@@ -19,8 +19,7 @@ from ray_gossip.swarm.pacing.round_timing import RECENT_ROUNDS, RoundTimer
 _MAX_COUNTED_STEPS = 2.0  # of one wait for a member, so that a single long one does not end the waiting
 _FORGET_EVERY = 8  # rounds without waiting, in which one such wait is forgotten. So the group tries again, but rarely
 _HYSTERESIS = 0.8  # discounts the waits of a peer that already waits, so that noise rarely changes the pace
-_LOW_RANK_TRIAL, _LOW_RANK_PAUSE = 16, 512  # rounds that measure its work, and until the next try if that is too much
-_TOLERATED_STEPS = 0.5  # with equal steps, peers wait this long for a mean before they lengthen the interval
+_TOLERATED_STEPS = 0.5  # with equal steps and rarer rounds, peers wait this long for a mean
 
 
 class AutoPace:
@@ -43,17 +42,18 @@ class AutoPace:
         self._needs_gain = needs_gain
         self.waiting_bits = 0
         self._waits_s = deque([0.0] * RECENT_ROUNDS, RECENT_ROUNDS)  # of steps, for late members
-        self._num_rounds = self._num_low_rank_rounds = 0
-        self._low_rank_resumes_at = 0  # in rounds
+        self._num_rounds = 0
 
     @property
-    def allows_low_rank(self) -> bool:
-        return self._num_rounds >= self._low_rank_resumes_at
+    def is_network_too_slow(self) -> bool:
+        """Whether it rules out a round at every step. The bits have adapted to it as far as they can."""
+        allreduce_s = statistics.median_low([0.0, *self._timer.allreduces_s])  # the first also opens the connections
+        return not is_worth_waiting(allreduce_s=allreduce_s, step_s=self._timer.slowest_step_s)
 
     def steps_for_allreduce(self) -> int:
-        """Returns the shortest interval with which peers with equal steps hardly wait for a late mean."""
+        """Returns the interval of peers with equal steps: one, or else the shortest with which they hardly wait."""
         timer = self._timer
-        if not timer.allreduces_s or not timer.usual_step_s:
+        if not self.is_network_too_slow or not timer.usual_step_s:
             return 1
         return math.ceil(statistics.median_low(timer.allreduces_s) / timer.slowest_step_s - _TOLERATED_STEPS)
 
@@ -67,19 +67,8 @@ class AutoPace:
         elif self._num_rounds % _FORGET_EVERY == 0:
             self._waits_s.append(0.0)
 
-        if result.plan.format.rank and not self._gossip.fixed_rank:
-            self._check_work_of_low_rank()
         if self._gossip.may_wait_at_every_step and num_peers > 1:
             self.waiting_bits = self._choose_waiting_bits(num_peers, has_equal_steps=has_equal_steps)
-
-    def _check_work_of_low_rank(self) -> None:
-        timer = self._timer
-        self._num_low_rank_rounds += 1
-        if self._num_low_rank_rounds < _LOW_RANK_TRIAL:
-            return
-        if not does_low_rank_pay(step_s=max(timer.slowest_step_s, timer.usual_allreduce_s), work_s=timer.usual_work_s):
-            self._num_low_rank_rounds = 0
-            self._low_rank_resumes_at = self._num_rounds + _LOW_RANK_PAUSE
 
     def _choose_waiting_bits(self, num_peers: int, *, has_equal_steps: bool) -> int:
         gossip, timer, planner = self._gossip, self._timer, self._planner
@@ -97,11 +86,8 @@ class AutoPace:
             for_members_s = statistics.fmean(self._waits_s) - timer.usual_core_wait_s  # others use a shared core
         else:
             for_members_s = timer.mean_matchmaking_s
-        for_members_s = max(0.0, for_members_s, timer.slowest_work_s - timer.usual_work_s)
+        for_members_s = max(0.0, for_members_s)
         wait_s = {bits: for_members_s + planner.predict_allreduce_s(bits) for bits in choices.waiting_bits()}
         if self.waiting_bits in wait_s:
             wait_s[self.waiting_bits] *= _HYSTERESIS
-
-        step_s, work_s = timer.slowest_step_s, timer.usual_work_s
-        interval = auto_interval(step_s=step_s, work_s=work_s, core_wait_s=timer.usual_core_wait_s)
-        return choices.choose(wait_s, step_s=step_s, work_s=work_s, interval=interval)
+        return choices.choose(wait_s, step_s=timer.slowest_step_s, work_s=timer.usual_work_s)

@@ -10,6 +10,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import WorkShare
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
+from ray_gossip.mixing.pace import samples_at_interval
 from ray_gossip.text import format_count
 
 _MIN_ROUNDS, _MAX_ROUNDS = 64, 2**14  # for which a measured pace must hold; each notice multiplies that by four
@@ -69,6 +70,16 @@ class PaceNotices:
             self._measured = usual
             self._num_rounds = min(_MAX_ROUNDS, 4 * self._num_rounds)
             self._notifier.say("pace", describe_pace(self._gossip, self._share, usual))
+            if usual.interval > 1 and not (self._gossip.delay or self._gossip.consensus_target):
+                self._notifier.say_once("rare_rounds", _describe_cost(usual.interval))
+
+
+def _describe_cost(interval: int) -> str:
+    return (
+        f"the network or a slow peer allows a round only every {interval} steps, so the model needs at least "
+        f"{samples_at_interval(interval) - 1:.0%} more samples for the same loss: train for longer, or take longer "
+        "steps with larger batches"
+    )
 
 
 def describe_pace(gossip: GossipConfig, share: WorkShare, measured: MeasuredPace | None = None) -> str:
@@ -92,7 +103,7 @@ def _describe_interval(gossip: GossipConfig, measured: MeasuredPace | None) -> s
     steps, key = gossip.interval_steps_or_default, "steps"
     if gossip.has_auto_interval:
         if measured is None:
-            return f"rounds as often as they pay ({gossip.format_settings(key, *changes)})"
+            return f"a round every step, as far as the link allows ({gossip.format_settings(key, *changes)})"
         steps = measured.interval
     elif gossip.steps == "auto":
         key = "outer"
@@ -129,7 +140,9 @@ def _describe_delay(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
     if delay is None and measured is not None:
         delay = measured.delay
     if delay is None:
-        return f"means applied when they arrive ({setting})"
+        return (
+            f"means applied {'at most one step late' if gossip.has_auto_interval else 'when they arrive'} ({setting})"
+        )
     when = f"after {format_count(delay, 'step')}" if delay else "before the next step"
     return f"means applied {when} ({setting})"
 

@@ -6,7 +6,7 @@
     auto, and the group agrees       the round's own        the mean              1.5 s, or 4 usual steps and rounds
     a fixed interval, equal steps    the next round's       the mean              until the round ends
     a fixed interval, or equal steps the next round's       a running all-reduce  twice its usual duration
-    auto with an interval of 1       the next one           the mean              a step, if it usually comes soon
+    auto                             the next one           the mean              about 4 steps, and at least 80 ms
 
 The first row that fits applies. With equal steps, the step first waits for slower members (`equal_steps.py`). Without
 them, a late member listens (`swarm/network/listening.py`), or is left out after `RoundTimer.groupmate_wait_s`.
@@ -27,6 +27,7 @@ from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
+from ray_gossip.mixing.pace import round_time_s
 from ray_gossip.state.tensors.device import profiled
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
@@ -44,7 +45,7 @@ _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
 _MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # a step waits for its round at most 1.5 s, or 4 usual steps and rounds
 _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
-_NEAR_STEPS = 1.25  # a late mean that usually comes within so many steps is worth the wait
+_NEAR_STEPS = 1.25  # a groupmate that cannot listen is worth the wait if it usually comes within so many steps
 _MAX_STAGES = 16  # of an exact round
 _MIN_POLL_S, _MAX_POLL_S, _POLL_SHARE = 0.02, 0.5, 0.25  # of the wait so far
 _DEVICE_POLL_S = 0.001
@@ -309,19 +310,22 @@ class Pacer:
             lost_s = self._wait_for_round(local_step, self._allreduce_limit_s)
         elif self._is_auto or has_equal_steps:
             self._wait_for_device(1, local_step)  # the host can queue a mean only behind the steps that it has queued
-            if staleness == 1 and not has_equal_steps and self._is_mean_near():
-                lost_s = self._wait_for_round(local_step, lambda: timer.usual_step_s)
+            if staleness == 1 and not has_equal_steps and self._waits_for_late_mean():
+                lost_s = self._wait_for_round(local_step, self._late_mean_limit_s)
 
         round.blocked_s += lost_s
         return network.has_round_ended()
 
-    def _is_mean_near(self) -> bool:
+    def _waits_for_late_mean(self) -> bool:
         """Returns whether to wait for the round that began one step ago: each further step of delay costs accuracy."""
-        timer = self.timer
+        timer, planner = self.timer, self._planner
         is_frequent = timer.interval_before_round(timer.next_round) == 1  # else one more step hardly matters
-        if not is_frequent or not timer.allreduces_s or self._network.has_round_ended():
+        if not is_frequent or self._network.has_round_ended() or self._auto.is_network_too_slow:
             return False
-        return max(timer.usual_matchmaking_s, timer.usual_allreduce_s) < _NEAR_STEPS * timer.usual_step_s
+
+        # A slow groupmate listens if it can. Otherwise it would set the speed of all.
+        can_listen = self._gossip.allows_listening and planner.plan.is_lasting and not planner.is_building_reference
+        return can_listen or timer.usual_matchmaking_s < _NEAR_STEPS * round_time_s(timer.usual_step_s)
 
     # ---- limits of waits --------------------------------------------------------------------------------------------
 
@@ -337,6 +341,9 @@ class Pacer:
             return timer.usual_step_s
         usual_s = timer.usual_step_s + timer.usual_matchmaking_s + timer.usual_allreduce_s
         return max(_MAX_WAIT_S, _MAX_WAIT_FACTOR * usual_s)
+
+    def _late_mean_limit_s(self) -> float:
+        return _MAX_WAIT_FACTOR * round_time_s(self.timer.usual_step_s) + 2 * self.timer.usual_matchmaking_s
 
     def _allreduce_limit_s(self) -> float:
         """The limit holds for all waits of a round together. It is 0 while a groupmate is late."""
@@ -474,12 +481,11 @@ class Pacer:
         timer, delay = self.timer, self.round.delay
         step_s = timer.slowest_step_s if self.equal_steps.is_enabled else timer.usual_step_s
         return RoundConditions(
-            within_s=delay * timer.slowest_step_s if delay else max(timer.allreduce_target_s, timer.slowest_step_s),
+            within_s=delay * timer.slowest_step_s if delay else timer.allreduce_target_s,
             waiting_bits=self.round.waiting_bits,
             has_second_moments=has_second_moments,
             interval_s=timer.interval_steps * (step_s - timer.usual_core_wait_s),
             is_sampled=is_sampled,
-            needs_stripes=not self._auto.allows_low_rank,
         )
 
     def add_steps_to_plan(self, plan: RoundPlan) -> RoundPlan:
@@ -488,8 +494,7 @@ class Pacer:
         self.lag.record_members(self._network.view)
         self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
         worth = self.lag.worth(local_step, max_lag=self.max_lag)
-        slow_work_s = timer.slow_work_to_send(self.round.number)
-        pace = plan.pace._replace(slow_work_s=slow_work_s, waiting_bits=self._auto.waiting_bits)
+        pace = plan.pace._replace(waiting_bits=self._auto.waiting_bits)
         if not self.equal_steps.is_enabled:
             step_s = timer.usual_step_s if self.round.delay else 0.0
             return plan._replace(worth=worth, pace=pace._replace(step_s=step_s))
@@ -520,7 +525,6 @@ class Pacer:
             timer.groupmate_step_s = result.plan.pace.step_s if self.equal_steps.is_enabled or round.delay else 0.0
         if self._is_auto:
             self._is_idle = self._may_idle(result)
-            timer.record_slow_work(result.round, result.plan.pace.slow_work_s if result.plan else 0.0)
             timer.update_auto_interval(has_averaged=not self._is_idle)
         timer.end_round(
             interval_multiplier=result.interval_multiplier, causes=result.causes, is_one_group=result.num_axes == 1

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections import deque
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Causes, Code, cause_codes
-from ray_gossip.mixing.pace import auto_interval
-from ray_gossip.swarm.protocol.round_plan import MAX_WORK_S
+from ray_gossip.mixing.pace import round_time_s
 
-_MAX_WORK_SHARE = 0.3  # of a peer's time, for rounds; above WORK_BUDGET, so that only slower peers ask for fewer
-_SLOW_WORK_SHARE = 0.36  # with a round at each step; above it, a peer asks for fewer
-_RELAY_ROUNDS = 4  # within which a report crosses the axes of a grid
 _IDLE_INTERVAL = 16  # local steps between rounds while they find nobody to average with
 RECENT_ROUNDS = 16
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
@@ -47,8 +42,7 @@ class RoundTimer:
         self._work_s: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self.usual_step_s = 0.0  # the median of recent local steps
         self.usual_core_wait_s = 0.0  # the part of it in which a step waits for a core
-        self.usual_work_s = 0.0  # the median time that the device has worked on recent rounds
-        self._slow_work_s = deque[tuple[int, float]](maxlen=_RELAY_ROUNDS)  # with the number of each round
+        self.usual_work_s = 0.0  # the median time for which encoding and applying have blocked the training thread
         self._matchmakings_s: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self.allreduces_s: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self.groupmate_step_s = 0.0  # of the slowest groupmate, if steps wait for it: with equal steps or a delay
@@ -149,7 +143,7 @@ class RoundTimer:
         self.usual_core_wait_s = self.usual_step_s - statistics.median(self._running_s)
 
     def record_round_work(self, work_s: float) -> None:
-        """Records how long the device has worked on a round."""
+        """Records how long encoding and applying a round have blocked the training thread."""
         self._work_s.append(work_s)
         self.usual_work_s = statistics.median_low([0.0, *self._work_s])  # the first round also sets everything up
 
@@ -176,46 +170,13 @@ class RoundTimer:
         return max(self.usual_step_s, self.groupmate_step_s)
 
     def update_auto_interval(self, *, has_averaged: bool) -> None:
-        """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody.
-
-        This peer's rounds call all members, so it spaces them as the slowest needs.
-        """
-        if self._work_s and self.usual_step_s > 0.0:
-            wanted = auto_interval(
-                step_s=self.usual_step_s, work_s=self.usual_work_s, core_wait_s=self.usual_core_wait_s
-            )
-            wanted = max(
-                wanted, math.ceil((self.slowest_work_s / _MAX_WORK_SHARE - self.usual_work_s) / self.usual_step_s)
-            )
-            wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
-            self.auto_interval = min(wanted, 2 * self.auto_interval)  # the first rounds are the slowest
+        """Chooses the interval of `gossip.steps=auto` after a round: one step, unless rounds find nobody."""
+        self.auto_interval = 1 if has_averaged else min(_IDLE_INTERVAL, 2 * self.auto_interval)
 
     def end_idle_interval(self) -> None:
         """Makes the next round due, after rounds that have found nobody."""
         self.auto_interval = 1
         self.follow_calls()
-
-    def record_slow_work(self, round: int, slow_work_s: float) -> None:
-        """Records the `PacePlan.slow_work_s` on which a group has agreed."""
-        self._slow_work_s.append((round, slow_work_s))
-
-    @property
-    def slowest_work_s(self) -> float:
-        """The longest work on a round that recent groups have reported, or 0 if all members can afford each step."""
-        return max([seconds for _, seconds in self._slow_work_s], default=0.0)
-
-    def slow_work_to_send(self, round: int) -> float:
-        """Returns the `PacePlan.slow_work_s` for a round.
-
-        Members pass on what they have heard, so it reaches all groups of a grid. They begin anew after a few rounds, or
-        a report would outlast its cause.
-        """
-        work_s = min(MAX_WORK_S, self.usual_work_s)
-        is_slow = work_s > _SLOW_WORK_SHARE * (self.usual_step_s + work_s)
-        heard = [
-            seconds for earlier, seconds in self._slow_work_s if earlier // _RELAY_ROUNDS == round // _RELAY_ROUNDS
-        ]
-        return max([work_s if is_slow else 0.0, *heard])
 
     @property
     def interval_s(self) -> float:
@@ -230,8 +191,8 @@ class RoundTimer:
 
     @property
     def allreduce_target_s(self) -> float:
-        """How long an all-reduce should take: one local step, or half of a longer interval."""
-        return max(self.usual_step_s, self.interval_s / 2)
+        """How long an all-reduce should take: about one local step, or half of a longer interval."""
+        return max(round_time_s(self.slowest_step_s), self.interval_s / 2)
 
     @property
     def groupmate_wait_s(self) -> float:

@@ -30,7 +30,6 @@ from ray_gossip.swarm.protocol.members import (
 )
 from ray_gossip.swarm.protocol.round_plan import (
     MAX_LAYOUTS,
-    MAX_WORK_S,
     NO_REFERENCE,
     ROUND_KINDS,
     GradientPlan,
@@ -55,7 +54,7 @@ _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdI")
 _PROPOSAL = struct.Struct("<5QIq")  # without its plan
-_PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBddBQId q???")  # aligned for the float32 that follows
+_PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBdBQId q???")  # aligned for the float32 that follows
 _GRADIENT_PLAN = struct.Struct("<QQq I?? xx")  # follows in a round of gradients
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size + _PLAN.size  # in a standing group, without a sample of updates
 
@@ -169,6 +168,7 @@ class ConnectRequest(NamedTuple):
     address: _Text  # empty: the sender only wants the key for a libp2p stream
     is_successor: bool = False  # the connection is to replace a stream that is in use
     is_for_download: bool = False  # it is to carry the parts of a download, and no rounds
+    machine_id: _Text = ""  # of a sender that would share its memory
 
 
 class ConnectReply(NamedTuple):
@@ -177,6 +177,7 @@ class ConnectReply(NamedTuple):
     port: Annotated[int, Field(ge=0, le=65535)]
     key: Annotated[bytes, Field(min_length=16, max_length=16)]
     max_connections: Annotated[int, Field(ge=1, le=16)] = 1  # that the dialer may open to this port, if it is far
+    offers_memory: bool = False  # it is on the sender's machine, and has begun a `Handover`
 
 
 class CallBackRequest(NamedTuple):
@@ -378,7 +379,7 @@ def _is_in_range(plan: RoundPlan) -> bool:
     has_stripes = format.first_stripe < MAX_FRAGMENTS >= format.num_stripes > 0 and 0 < format.share <= 1
     has_counts = max(*format.second_moments, *plan.worth, pace.step, history.trained_ms, history.round) < 2**53
     has_pace = 0 <= pace.bit_budget <= 32 and 0 <= pace.interval_s < math.inf and 0 <= pace.step_s < math.inf
-    has_pace &= 0 <= pace.slow_work_s <= MAX_WORK_S and pace.waiting_bits <= 8
+    has_pace &= pace.waiting_bits <= 8
     has_layout = format.layout < MAX_LAYOUTS and format.side < 2
     return format.bits in BIT_WIDTHS and has_layout and has_stripes and has_counts and has_pace
 

@@ -121,7 +121,6 @@ def _agree_on_plan(group: Group, outdated: Sequence[str]) -> RoundPlan:
         bit_budget=min([each.bit_budget for each in paces]),
         allowed_layouts=functools.reduce(operator.and_, [plan.pace.allowed_layouts for plan in plans]),
         interval_s=min([each.interval_s for each in paces]),
-        slow_work_s=max([plan.pace.slow_work_s for plan in plans]),
         waiting_bits=min([each.waiting_bits for each in paces]),
         step=max([each.step for each in paces]),
         interval_steps=max([each.interval_steps for each in paces]),

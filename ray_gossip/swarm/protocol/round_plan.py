@@ -17,7 +17,6 @@ from ray_gossip.swarm.protocol.members import Count
 
 NO_REFERENCE = -1  # the id of a reference that does not exist yet
 MAX_SHORT_COUNT = 2**32 - 1
-MAX_WORK_S = 180.0  # on a round; it limits the interval that one member can ask of all
 STRIPES, LOW_RANK = 0, 1  # the first layouts; see `swarm/codec/layouts/`
 MAX_LAYOUTS = 8
 ONLY_STRIPES = 1 << STRIPES
@@ -91,8 +90,6 @@ class PacePlan(NamedTuple):
     bit_budget: Annotated[float, Field(ge=0, le=32)] = 32.0  # for each parameter
     allowed_layouts: Annotated[int, Field(ge=0, lt=2**MAX_LAYOUTS)] = ONLY_STRIPES  # one bit for each
     interval_s: _Seconds = 0.0  # between its rounds, by which a groupmate knows whether it is too slow for them
-    # The work on a round of the slowest member that it knows, if that is too long for a round at each step.
-    slow_work_s: Annotated[float, Field(ge=0, le=MAX_WORK_S)] = 0.0
     waiting_bits: Annotated[int, Field(ge=0, le=8)] = 0  # of a round for which each step can wait, or 0
     # These three are 0 unless steps wait for slower members; see `swarm/pacing/`.
     step: Count = 0

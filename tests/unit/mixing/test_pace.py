@@ -11,7 +11,7 @@ def choose(bit_steps, *, num_peers):
     """Returns the choice of a peer with a gain, whose round takes so many steps for each bit."""
     choices = PaceChoices(num_peers, 16, has_gain=True, has_fixed_bits=False)
     wait_s = {bits: bits * bit_steps for bits in choices.waiting_bits()}
-    return choices.choose(wait_s, step_s=1.0, work_s=0.02, interval=1)
+    return choices.choose(wait_s, step_s=1.0, work_s=0.02)
 
 
 @pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.1, 0), (0.6, 0), (10, 0), (float("inf"), 0)])
@@ -32,7 +32,7 @@ def test_late_means_cost_adam_much_more_than_sgd_only_if_they_are_too_rare_for_t
 
 def test_faster_link_never_makes_steps_wait_for_fewer_bits():
     for num_peers, has_gain in itertools.product([2, 4, 16, 1000], [True, False]):
-        options = {"step_s": 1.0, "work_s": 0.05, "interval": 1}
+        options = {"step_s": 1.0, "work_s": 0.05}
         choices = PaceChoices(num_peers, 16, has_gain, False)
         found = [
             choices.choose({bits: bits / 1.2**rate for bits in choices.waiting_bits()}, **options) for rate in range(40)
@@ -45,7 +45,7 @@ def test_faster_link_never_makes_steps_wait_for_fewer_bits():
 def test_skewed_shards_get_eight_bits_unless_the_link_is_slow(is_skewed, bit_s, bits):
     choices = PaceChoices(8, 8, has_gain=False, has_fixed_bits=False, has_skewed_shards=is_skewed)
     wait_s = {bits: bits * bit_s for bits in choices.waiting_bits()}
-    assert choices.choose(wait_s, step_s=1.0, work_s=0.0, interval=1) == bits
+    assert choices.choose(wait_s, step_s=1.0, work_s=0.0) == bits
 
 
 def test_samples_are_those_of_the_protocols_table():
@@ -54,11 +54,3 @@ def test_samples_are_those_of_the_protocols_table():
     assert found == pytest.approx([0.98 * 16**0.1, 1.08, 64**0.07 * 3**0.1])
     assert adam.samples_if_late(1) == pytest.approx(16**0.1 * 64**0.1)
     assert adam._replace(has_fixed_bits=True).waiting_bits() == [4]
-
-
-@pytest.mark.parametrize(
-    ("wait_s", "work_s", "interval", "bits"), [(0.2, 0.0, 1, 0), (0.2, 0.0, 8, 4), (0.2, 0.5, 8, 0), (0.05, 0.5, 1, 4)]
-)
-def test_rare_late_rounds_save_work_but_cost_samples(wait_s, work_s, interval, bits):
-    choices = PaceChoices(4, 16, False, True)
-    assert choices.choose({4: wait_s}, step_s=1.0, work_s=work_s, interval=interval) == bits

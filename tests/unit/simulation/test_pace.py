@@ -1,10 +1,12 @@
 """Peers of any speed meet in their rounds, and lose little when one of them is late."""
 
 import itertools
-import time
+import threading
+from collections import defaultdict
 
 import pytest
 
+from benchmarks.support.simulation.gpu import Gpu, Times, charge_rounds
 from benchmarks.support.simulation.runner import simulated
 from ray_gossip.events.causes import Code
 from tests.unit.simulation.loops import Training, named, share_averaged, slow
@@ -147,23 +149,17 @@ def test_group_of_slow_peers_learns_of_rounds_from_its_neighbours():
     assert sum(each.group == (2, 3) for each in training.trainers[2].reports) >= 4
 
 
-@pytest.mark.parametrize("group_size", [2, slow(8)])
+@pytest.mark.parametrize("is_gpu_shared", [False, True])
+@pytest.mark.parametrize("equal_steps", [False, slow(True)])
 @simulated
-def test_all_groups_keep_rounds_rare_while_the_arithmetic_of_one_peer_is_slow(group_size):
-    training = Training([0.1] * 8, group_size=group_size)
-    exchange = training.trainers[5].peer.runtime.call_on_rank_zero(lambda client: client.engine.exchange)
-    encode = exchange.encode
-    exchange.encode = lambda *arguments: time.sleep(0.6) or encode(*arguments)
-
-    def longest_and_shortest_interval(for_s):
-        since_s = training.now_s
-        training.run(for_s)
-        counts = [len(each.reports_since(since_s)) for each in training.living]
-        return for_s / min(counts), for_s / max(counts)
-
-    training.run(30)
-    assert longest_and_shortest_interval(20) == pytest.approx((0.6 / 0.3, 0.6 / 0.3), rel=0.25)
-
-    training.machines[5].kill()
-    training.run(20)
-    assert longest_and_shortest_interval(3)[0] < 0.2
+def test_peers_at_a_gpus_pace_average_at_every_step(is_gpu_shared, equal_steps):
+    training = Training([0.0027] * 4, equal_steps=equal_steps)
+    gpus = defaultdict(Gpu)
+    times = Times(step=2.7, arithmetic=2.6, low_rank=4.9, allreduce=24.0)
+    charge_rounds(times, lambda: gpus[is_gpu_shared or threading.get_ident()])
+    training.run(1)
+    began_s = training.now_s
+    training.run(2)
+    for trainer in training.trainers:
+        paces = {(each.interval_steps, each.staleness_steps) for each in trainer.reports_since(began_s)}
+        assert paces in ({(1, 0)}, {(1, 1)})

@@ -181,6 +181,7 @@ def all_reduce(slices, weights):
         others = {name: each for name, each in slices.items() if name != owner}
         for index in range(len(own.chunks[owner])):
             parts = {name: each.part(owner, index) for name, each in others.items() if name in own.part_bits}
-            assert all(own.is_part(name, index, part) for name, part in parts.items())
+            parts = {name: own.split_part(name, index, part) for name, part in parts.items()}
             means = own.average(index, parts, weights)
-            assert all(each.store_mean(owner, index, means[name]) for name, each in others.items())
+            for name, each in others.items():
+                each.store_mean(owner, index, each.split_mean(owner, index, means[name]))

@@ -49,7 +49,8 @@ def average(members, gradients, bits):
         means = slices[owner].average(
             0, {name: slices[name].part(owner, 0) for name in others}, dict.fromkeys(NAMES, 1)
         )
-        assert all(slices[name].store_mean(owner, 0, means[name]) for name in others)
+        for name in others:
+            slices[name].store_mean(owner, 0, means[name])
 
     for member in members.values():
         member.slicer.finish(plan.format, num_axes=1)

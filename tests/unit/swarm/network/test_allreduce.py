@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import socket
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -282,21 +281,6 @@ def test_statistics_and_second_moments_travel_in_the_first_chunk_if_short(num_fl
         mean = layout.message(torch.from_numpy(each.mean), plan.format)
         assert (mean.others.unique().tolist(), mean.second_moments.unique().tolist()) == ([2.0], [20.0])
         assert dequantize(mean.blocks, 4).unique().tolist() == [pytest.approx(-2.0, rel=0.15)]
-
-
-def test_thread_that_decrypts_a_mean_stores_it():
-    with three_members() as members:
-        poller, threads = members[FIRST].poller, []
-        for name in (SECOND, THIRD):
-            members[name].channels[FIRST].send(*header())
-        poller.poll(SOON_S)
-
-        for name in (SECOND, THIRD):
-            poller.connections[name].is_busy = True
-            poller.inboxes[name].on_chunk = lambda *_: threads.append(threading.get_ident())
-            members[name].channels[FIRST].send(MessageKind.MEAN, bytes(100_000))
-        poller.poll(SOON_S)
-    assert len(set(threads)) == 2
 
 
 def test_mean_that_arrives_after_a_member_gave_up_is_not_stored():

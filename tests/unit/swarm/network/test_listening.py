@@ -16,7 +16,9 @@ from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, PacePlan, RoundPl
 
 LAYOUT = BlockLayout(1000, 1000)
 PLAN = RoundPlan(LAYOUT.whole_format(4), reference_id=7, pace=PacePlan(interval_s=1.0))
-TrainerTimes = namedtuple("TrainerTimes", "trainer_pause_s usual_step_s running_step_s is_between_steps")
+TrainerTimes = namedtuple(
+    "TrainerTimes", "trainer_pause_s usual_step_s running_step_s is_between_steps usual_work_s", defaults=[0.0]
+)
 PAUSED = TrainerTimes(100.0, 1.0, 1.0, False)
 
 
@@ -36,6 +38,10 @@ def test_group_waits_only_for_a_step_that_is_about_to_end():
     assert choose(TrainerTimes(1.0, 5.0, 5.0, False)).plan.is_listening
     assert choose(TrainerTimes(4.9, 5.0, 5.0, False)) == pytest.approx(0.4, abs=0.01)
     assert choose(TrainerTimes(0.0, 5.0, 5.0, True)) > 0
+
+
+def test_means_come_no_faster_than_the_trainer_can_apply_them():
+    assert choose(PAUSED._replace(usual_work_s=600.0)) == pytest.approx(600.0, abs=60.0)
 
 
 def test_peer_listens_to_rounds_in_their_order():

@@ -10,7 +10,6 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.protocol.group_formation import Lateness
-from ray_gossip.swarm.protocol.round_plan import LOW_RANK
 from tests.unit.swarm.pacing.scripted_host import STEP_S, ScriptedHost
 
 # A fixed delay.
@@ -158,16 +157,12 @@ def train_late(allreduce_steps, *, matchmaking_steps=0.0, stalls_every=10**6):
 
 @pytest.mark.parametrize(
     ("allreduce_steps", "staleness", "speed"),
-    [(0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
+    [(0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (2.0, 1, 0.49), (4.5, 5, 0.999)],
 )
 def test_peer_waits_for_a_late_mean_only_if_that_usually_comes_soon(allreduce_steps, staleness, speed):
     found = train_late(allreduce_steps)
     assert found[0] == staleness
     assert found[1] > speed
-
-
-def test_peer_never_waits_for_a_slower_groupmate():
-    assert train_late(0.05, matchmaking_steps=2.5) == (3, pytest.approx(1.0))
 
 
 def test_rare_long_rounds_do_not_end_the_waiting():
@@ -239,31 +234,14 @@ def test_only_a_lasting_group_tries_to_wait_for_a_slow_groupmate_because_that_ma
     assert proposed_bits(host, allreduce_steps=0.01) == bits
 
 
-def test_nobody_waits_if_a_member_cannot_afford_a_round_at_every_step():
-    host = ScriptedHost()
-    host.agreed = {"slow_work_s": 3 * STEP_S}
-    assert proposed_bits(host, allreduce_steps=0.01, num_steps=200) == 0
-
-
 @pytest.mark.parametrize(
-    ("allreduce_s", "slowest_step_s", "interval"), [(0.34, 0.1, 3), (0.36, 0.1, 4), (0.36, 0.2, 2), (0.01, 0.1, 1)]
+    ("allreduce_s", "slowest_step_s", "interval"), [(0.34, 0.1, 3), (0.36, 0.1, 4), (0.36, 0.2, 1), (0.01, 0.1, 1)]
 )
 def test_interval_with_equal_steps_covers_the_allreduce(allreduce_s, slowest_step_s, interval):
     host = ScriptedHost("fixed")
     host.allreduce_s, host.agreed = allreduce_s, {"step_s": slowest_step_s}
     host.train(30)
     assert host.pacer.round.interval_steps == interval
-
-
-def test_peer_asks_for_rarer_rounds_and_respects_such_requests():
-    host = ScriptedHost()
-    host.agreed = {"slow_work_s": 0.225}
-    host.train(40)
-    assert host.pacer.round.interval_steps == 8
-    for _ in range(16):
-        host.pacer.timer.record_round_work(0.6)
-    host.train(8)
-    assert host.plan.pace.slow_work_s == 0.6
 
 
 # Listening, devices and the end.
@@ -324,23 +302,35 @@ def test_failed_rounds_do_not_show_how_long_an_allreduce_takes():
     assert (host.plan.pace.waiting_bits, [*host.pacer.timer.allreduces_s]) == (0, [])
 
 
-def test_peer_waits_after_the_next_step_only_with_a_round_at_every_step_and_for_one_step_at_most():
+@pytest.mark.parametrize("share", ["shared", "fixed"])
+@pytest.mark.parametrize(("allreduce_steps", "interval"), [(0.5, 1), (1.2, 1), (2.4, 1), (3.9, 4)])
+def test_steps_wait_for_a_round_at_every_step_unless_it_takes_several_steps(share, allreduce_steps, interval):
+    host = ScriptedHost(share)
+    host.allreduce_s = allreduce_steps * STEP_S
+    host.train(40)
+    assert (host.pacer.round.interval_steps, host.delays[-1]) == (interval, interval)
+
+
+def test_step_waits_for_a_stalled_round_once_and_briefly():
     host = ScriptedHost()
     host.train(9)
-    host.allreduce_s = 0.55
-    assert [host.train() for _ in range(3)] == [STEP_S, 0, 0]
-    host.agreed = {"slow_work_s": 0.105}
-    host.allreduce_s = 0.105
-    host.train(5)
-    assert host.train(30) == 0
+    host.allreduce_s = 5.0
+    assert [host.train() for _ in range(3)] == [4 * STEP_S, 0, 0]
 
 
-def test_automatic_interval_grows_beyond_a_fixed_delay_but_not_for_a_slow_link():
+@pytest.mark.parametrize(("num_axes", "interval"), [(1, 1), (0, 4)])
+def test_slow_groupmate_that_cannot_listen_does_not_set_the_speed_of_all(num_axes, interval):
+    host = ScriptedHost(compression="4bit" if num_axes else "none")
+    host.planner.num_axes, host.late_s = num_axes, 3 * STEP_S
+    host.train(40)
+    assert host.pacer.round.interval_steps == interval
+
+
+def test_automatic_interval_is_a_fixed_delay_also_on_a_slow_link():
     host = ScriptedHost("fixed", delay=2)
     host.allreduce_s = 5.0
-    host.agreed = {"slow_work_s": 0.225}
     host.train(50)
-    assert (host.pacer.round.interval_steps, host.delays[-1]) == (8, 2)
+    assert (host.pacer.round.interval_steps, host.delays[-1]) == (2, 2)
 
 
 @pytest.mark.parametrize(("gossip", "bits"), [({"delay": 0}, 4), ({"overlap": False}, 4), ({"delay": 1}, 0)])
@@ -404,14 +394,3 @@ def test_steps_that_wait_for_a_long_allreduce_keep_a_round_at_every_step():
     host.allreduce_s = 0.5
     host.train(6)
     assert host.begun == [2, 3, 4, 5, 6]
-
-
-@pytest.mark.parametrize(("work_share", "is_allowed"), [(0.3, True), (0.5, False)])
-def test_low_rank_ends_if_its_work_would_make_rounds_rarer(work_share, is_allowed):
-    host = ScriptedHost()
-    timer, host.agreed = host.pacer.timer, {"layout": LOW_RANK}
-    timer.record_round_work = lambda work_s: None
-    for _ in range(60):
-        timer.usual_work_s = work_share * timer.usual_step_s
-        host.train()
-    assert host.pacer.describe_round().needs_stripes != is_allowed

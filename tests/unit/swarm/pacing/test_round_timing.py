@@ -77,68 +77,18 @@ def test_round_started_by_another_peer_resets_interval():
 # The interval of `gossip.steps=auto`.
 
 
-def interval_after(num_rounds, *, work_s, step_s, core_wait_s=0.0, has_averaged=True):
+def interval_after(num_rounds, *, work_s, step_s, has_averaged=True):
     pace = RoundTimer(GossipConfig(), position=0.0)
-    pace.record_step_duration(step_s, core_wait_s=core_wait_s)
+    pace.record_step_duration(step_s)
     for _ in range(num_rounds):
         pace.record_round_work(work_s)
         pace.update_auto_interval(has_averaged=has_averaged)
     return pace.interval_before_round(num_rounds)
 
 
-@pytest.mark.parametrize(
-    ("num_rounds", "work_s", "step_s", "interval"),
-    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 1), (10, 0.0, 0.002, 4), (10, 0.0, 0.0001, 240)],
-    ids=["usual", "rounds are much work", "slow first round", "short steps", "very short steps"],
-)
-def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, work_s, step_s, interval):
-    assert interval_after(num_rounds, work_s=work_s, step_s=step_s) == interval
-
-
-@pytest.mark.parametrize(("running_s", "interval"), [(0.002, 16), (0.004, 4), (0.015, 1)])
-def test_cpu_contention_lengthens_interval_for_short_steps(running_s, interval):
-    assert interval_after(10, work_s=0.0, step_s=0.04, core_wait_s=0.04 - running_s) == interval
-
-
-def timer_with(*, step_s, work_s):
-    pace = RoundTimer(GossipConfig(), position=0.0)
-    pace.record_step_duration(step_s)
-    for _ in range(3):
-        pace.record_round_work(work_s)
-    return pace
-
-
-@pytest.mark.parametrize(("work_s", "sent_s"), [(0.04, 0.0), (0.6, 0.6), (300.0, 180.0)])
-def test_peer_reports_its_work_if_it_cannot_afford_a_round_at_each_step(work_s, sent_s):
-    assert timer_with(step_s=0.1, work_s=work_s).slow_work_to_send(0) == sent_s
-
-
-def test_report_of_slow_work_is_passed_on_but_does_not_outlast_its_cause():
-    pace, sent, respected = timer_with(step_s=0.1, work_s=0.01), [], []
-    pace.record_slow_work(1, 0.6)
-    for round in range(2, 9):
-        sent.append(pace.slow_work_to_send(round))
-        pace.record_slow_work(round, sent[-1])
-        respected.append(pace.slowest_work_s)
-    assert (sent, respected) == ([0.6] * 2 + [0] * 5, [0.6] * 5 + [0] * 2)
-
-
-@pytest.mark.parametrize("work_s", [0.01, 0.05, 0.06, 0.1, 0.25, 3.0])
-def test_request_of_an_equal_peer_does_not_lengthen_interval(work_s):
-    pace = timer_with(step_s=0.1, work_s=work_s)
-    for round in range(10):
-        pace.record_slow_work(round, pace.slow_work_to_send(round))
-        pace.update_auto_interval(has_averaged=True)
-    assert pace.auto_interval == interval_after(10, work_s=work_s, step_s=0.1)
-
-
-def test_automatic_interval_follows_request_of_another_peer():
-    pace, intervals = timer_with(step_s=0.1, work_s=0.01), []
-    for round, work_s in enumerate((0.6, 0.6, 0.0, 0.0, 0.0, 0.0)):
-        pace.record_slow_work(round, work_s)
-        pace.update_auto_interval(has_averaged=True)
-        intervals.append(pace.auto_interval)
-    assert intervals == [4, 8, 16, 20, 20, 1]
+@pytest.mark.parametrize(("work_s", "step_s"), [(0.002, 0.011), (5.0, 0.02), (0.0, 0.0001)])
+def test_automatic_interval_is_one_step_whatever_the_steps_and_the_work(work_s, step_s):
+    assert interval_after(10, work_s=work_s, step_s=step_s) == 1
 
 
 def test_automatic_interval_grows_while_rounds_do_not_average():

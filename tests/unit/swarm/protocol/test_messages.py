@@ -155,7 +155,7 @@ HEADER_PLAN = RoundPlan(
     reference_id=-1,
     is_listening=True,
     worth=Worth(900, 40, 300, 20, 64),
-    pace=PacePlan(0.5, 3, 0.25, 1.5, 4, 30, 2, 0.125),
+    pace=PacePlan(0.5, 3, 0.25, 4, 30, 2, 0.125),
     recovery=RecoveryPlan(5, True, False, True),
 )
 HEADER = Header(
