@@ -100,6 +100,8 @@ class BuiltinLoop:
         self._saved = self._restore_state()
         self._peer = create_session_peer(session, self._trainer, client, self._saved)
         self._peer.runtime.backward_hooks.is_accumulating = lambda: self._trainer.is_accumulating
+        if config.gossip.averages_gradients:
+            self._trainer.on_replayed_backward = self._peer.runtime.backward_hooks.end_synchronized_pass
         session.earlier_samples = self._trainer.samples
         session.take_progress = self._take_progress_and_check_loss
         session.get_checkpoint_state = lambda: self._peer.runtime.copy_state({}, is_checkpoint=True)

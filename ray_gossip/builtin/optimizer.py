@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from ray_gossip.config import OptimizerConfig
+from ray_gossip.config import Config, OptimizerConfig
 from ray_gossip.config.error_text import masked_repr, suggest_names
 from ray_gossip.config.factory import call_factory
 from ray_gossip.errors import ConfigError
@@ -24,6 +24,8 @@ _UNSUPPORTED = {
     "SparseAdam": "it takes sparse gradients only",
 }
 _OPTIONS = ("momentum", "weight_decay")  # config keys that only some optimizers accept
+_FUSABLE = ("SGD", "Adam", "AdamW")
+_IMPLEMENTATION_ARGS = {"fused", "foreach", "differentiable"}
 
 
 def check_optimizer(config: OptimizerConfig) -> None:
@@ -48,6 +50,20 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module) -> tuple[Optimize
         "optimizer.factory", config.factory, None, returns=Optimizer, args=args, offered=config.lr_kwargs
     )
     return optimizer, _skipped_option_notices(config, (), owner="a call of optimizer.factory")
+
+
+def fuse_optimizer(optimizer: Optimizer, config: Config, device: torch.device) -> None:
+    """Makes a new optimizer of a built-in model step with one kernel, unless `optimizer.args` choose how it steps.
+
+    Another model may have sparse or missing gradients, and engine=hivemind loads state with other strides than the
+    parameters have. Fused steps refuse all three.
+    """
+    is_fusable = config.optimizer.name in _FUSABLE and _IMPLEMENTATION_ARGS.isdisjoint(config.optimizer.args)
+    if is_fusable and device.type == "cuda" and config.model.is_builtin and config.engine != "hivemind":
+        # With the constructor's `fused=True`, GradScaler would also call the steps that overflow. A first one of SGD
+        # leaves its momentum uninitialized.
+        for group in optimizer.param_groups:
+            group["fused"] = True
 
 
 def _build_torch_optimizer(config: OptimizerConfig, parameters: Iterable[nn.Parameter]) -> tuple[Optimizer, list[str]]:

@@ -26,13 +26,16 @@ class OptimizerStepper:
         self._first_scale = self.state_dict()
         self._num_skipped = 0  # in a row
 
-    def backward(self, loss: Tensor) -> None:
-        """Accumulates the gradients of a batch. On a GPU it only queues work."""
+    def scale(self, loss: Tensor) -> Tensor:
+        """Returns the multiple of a batch's loss whose gradients `step` expects to be accumulated.
+
+        A CUDA graph can capture it, because the scaler changes its factor in place.
+        """
         if self.num_batches > 1:
             loss = loss / self.num_batches
         if self._scaler is not None:
             loss = self._scaler.scale(loss)
-        loss.backward()  # type: ignore[no-untyped-call]
+        return loss
 
     def step(self, optimizer: Optimizer) -> bool:
         """Steps the optimizer. Returns False if it skipped the step because fp16 gradients overflowed.

@@ -13,13 +13,14 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from ray_gossip.builtin.captured_step import CapturedStep, can_capture_step, choose_compile_mode
 from ray_gossip.builtin.criterion import Criterion, EvaluationResult
 from ray_gossip.builtin.ema import ExponentialMovingAverage
 from ray_gossip.builtin.evaluation import Evaluator
 from ray_gossip.builtin.loss_spikes import LossSpikeDetector
 from ray_gossip.builtin.losses import RunningLoss
 from ray_gossip.builtin.model_checks import check_model
-from ray_gossip.builtin.optimizer import build_optimizer
+from ray_gossip.builtin.optimizer import build_optimizer, fuse_optimizer
 from ray_gossip.builtin.optimizer_step import OptimizerStepper
 from ray_gossip.config import Config
 from ray_gossip.config.data import EvaluatedSplit
@@ -56,6 +57,8 @@ class Trainer(LoopState):
 
     Attributes:
         on_next_batch: if set, it is called once, with the inputs, the labels and the weight that `mix_batch` gives.
+        on_replayed_backward: is called after a backward pass that a CUDA graph has replayed, and so no hook has seen.
+        captured_step: None if the steps run eagerly.
 
     Raises:
         ConfigError: the model, the loss and the data set do not fit together.
@@ -87,6 +90,7 @@ class Trainer(LoopState):
         self._layout = choose_memory_format(config, dataset, device)
         if self._layout == torch.channels_last:
             convert_to_channels_last(self.model)
+        fuse_optimizer(own_optimizer, config, device)
         move_state_to_parameter_device(self.optimizer)  # some, such as Adagrad, have state before the first step
         match_parameter_strides(self.optimizer)
         set_optimizer_train_mode(self.optimizer)
@@ -98,7 +102,14 @@ class Trainer(LoopState):
         self.batches = self._make_batches(shard, seed=config.seed)
         self._samples_before = 0  # on earlier shards
         self._epochs_before = 0.0  # on earlier shards
-        self._forward_model: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
+        self._forward_model: Callable[[Tensor], Tensor] = model
+        if config.train.compile:
+            mode = choose_compile_mode(config, device, num_ranks=self.ranks.size)
+            self._forward_model = torch.compile(self.model, mode=mode)
+        self.captured_step: CapturedStep | None = None
+        if can_capture_step(config, device, num_ranks=self.ranks.size):
+            self.captured_step = CapturedStep(config, self.model, device)
+        self.on_replayed_backward: Callable[[], None] = lambda: None
         self._no_sync: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.is_accumulating = False  # a further backward pass follows in this step
         self._stepper = OptimizerStepper(config.train, device_type=device.type)
@@ -136,7 +147,7 @@ class Trainer(LoopState):
     def wrap_in_ddp(self) -> None:
         """Makes the ranks average their gradients from now on, if there are several. A collective call."""
         if self.ranks.size > 1:
-            may_skip_parameters = bool(self._config.model.factory or self._config.model.library)
+            may_skip_parameters = not self._config.model.is_builtin
             parallel = DistributedDataParallel(
                 self.model, process_group=self.ranks.group, find_unused_parameters=may_skip_parameters
             )
@@ -153,7 +164,7 @@ class Trainer(LoopState):
         self.batches = self._make_batches(shard, seed=self._config.seed + self.samples)
 
     def step(self) -> None:
-        """Takes one optimizer step. It does not wait for the GPU, except with `train.precision=fp16`.
+        """Takes one optimizer step. It does not wait for the GPU, except to capture, and with `train.precision=fp16`.
 
         If fp16 skips the update, it tries again with the next batches.
 
@@ -179,17 +190,28 @@ class Trainer(LoopState):
             self.on_next_batch(inputs, labels, own_weight)
             self.on_next_batch = None
 
-        with autocast(self._config, inputs.device):
+        if self.captured_step is not None:
+            loss = self.captured_step.forward_backward(self._forward, (inputs, labels), own_weight)
+            if loss is not None:
+                self.on_replayed_backward()
+                return loss
+
+        loss, scaled_loss = self._forward(inputs, labels, own_weight)
+        scaled_loss.backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
+
+    def _forward(self, inputs: Tensor, labels: Tensor, own_weight: float | Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the loss of a batch, and the multiple of it whose gradients count."""
+        with autocast(self._config, inputs.device):  # its cache of cast weights ends with it, so a graph casts anew
             outputs = self._forward_model(inputs)
         loss = self._criterion.loss(outputs, labels)
-        if own_weight < 1:
+        if isinstance(own_weight, Tensor) or own_weight < 1:
             loss = own_weight * loss + (1 - own_weight) * self._criterion.loss(outputs, labels.roll(1, 0))
-        self._stepper.backward(loss)
-        return loss.detach()
+        return loss, self._stepper.scale(loss)
 
     def _next_batch(self) -> Batch:
         if self.dataset.images is None:  # the device holds the samples, so there is nothing to wait for
-            return next(self.batches)
+            return next(self.batches) if self.captured_step is None else self.captured_step.next_batch(self.batches)
         with self.data_waits.measure(self._advice_for_slow_data):
             return next(self.batches)
 

@@ -54,6 +54,11 @@ class ModelConfig(Section):
         return (self.name or "").rpartition("/")[0]
 
     @property
+    def is_builtin(self) -> bool:
+        """Whether the model is ours, and not the user's or a library's."""
+        return self.name in _BUILT_IN
+
+    @property
     def factory_hides_num_classes(self) -> bool:
         """Whether `factory` is a classifier of torchvision or timm, which takes `num_classes` through **kwargs."""
         name = self.factory or ""

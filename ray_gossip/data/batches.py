@@ -122,20 +122,31 @@ class Batches(Iterator[Batch]):
         return self.seed, self.samples, self._peer_seed, self._part.start or 0
 
     def __next__(self) -> Batch:
+        draws = self.take_draws()
+        if not isinstance(self._inputs, HostAugmenter):
+            return self.build(draws)
+
+        num_next = self.batch_size * self.num_prefetched
+        ahead = torch.cat([self._upcoming[:, :num_next], *self._later], dim=1)[:, :num_next]
+        self._inputs.prefetch([draws, *(each[:, self._part] for each in torch.split(ahead, self.batch_size, dim=1))])
+        inputs, indices = self._inputs.read(draws)
+        return inputs, copy_to_device(self._labels[indices], self._device)
+
+    def take_draws(self) -> Tensor:
+        """Advances by a batch. Returns its indices and random numbers, [1 + draws per sample, batch_size] int64."""
         size, num_ahead = self.batch_size, self.num_prefetched if self._is_drawing_epochs else 0
         while (num_ready := self._upcoming.shape[1]) < size * (1 + num_ahead):
             draws = self._draw_epoch_order_and_augmentation((self.samples + num_ready) // self.num_samples)
             self._upcoming = torch.cat((self._upcoming, draws), dim=1)
-        batch = self._upcoming[:, :size][:, self._part]
+        draws = self._upcoming[:, :size][:, self._part]
         self._upcoming = self._upcoming[:, size:]
         self.samples += size
-        if not isinstance(self._inputs, HostAugmenter):
-            return self._inputs(batch[0], batch[1:]), self._labels.index_select(0, batch[0])
-        num_next = size * self.num_prefetched
-        ahead = torch.cat([self._upcoming[:, :num_next], *self._later], dim=1)[:, :num_next]
-        self._inputs.prefetch([batch, *(each[:, self._part] for each in torch.split(ahead, size, dim=1))])
-        inputs, indices = self._inputs.read(batch)
-        return inputs, copy_to_device(self._labels[indices], self._device)
+        return draws
+
+    def build(self, draws: Tensor) -> Batch:
+        """Returns the batch for a result of `take_draws`, from a shard on the device. A CUDA graph can capture it."""
+        assert not isinstance(self._inputs, HostAugmenter)
+        return self._inputs(draws[0], draws[1:]), self._labels.index_select(0, draws[0])
 
     def set_next_samples(self, indices: Sequence[int], *later: Sequence[int]) -> None:
         """Makes the next batches consist of these samples of the shard. If they run out, random ones follow.

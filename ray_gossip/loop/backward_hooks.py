@@ -91,6 +91,13 @@ class BackwardHooks:
             finally:
                 self._num_open_blocks -= 1
 
+    def end_synchronized_pass(self) -> None:
+        """Calls `on_backward`, unless the pass only accumulates. Call it after a pass that a CUDA graph has replayed."""
+        is_accumulating = self._num_open_blocks > 0 or (self.is_accumulating is not None and self.is_accumulating())
+        if not is_accumulating:
+            with torch.no_grad():
+                self._on_backward()
+
     def check_can_average(self, *, num_ranks: int) -> None:
         """Raises UserError if a round at the end of this backward pass would give a wrong result."""
         if is_capturing_graph():
@@ -143,7 +150,5 @@ class BackwardHooks:
             return
 
         is_due, self._is_round_due = self._is_round_due, False
-        is_accumulating = self._num_open_blocks > 0 or (self.is_accumulating is not None and self.is_accumulating())
-        if is_due and not is_accumulating:
-            with torch.no_grad():
-                self._on_backward()
+        if is_due:
+            self.end_synchronized_pass()

@@ -3,7 +3,8 @@
 A process that is started with `environment()` has four devices of 80 GB, and so have its children. Their kernels do
 nothing and finish at once, and the host reads zeros from them. So it shows errors of dispatch, waits, copies, contexts,
 the peak of torch's allocator, and what the host spends on a model of any size. It shows no values and no races, for
-which there is `tests/simulated_device`. It lacks cuDNN, Triton, kernels that torch compiles at run time, and graphs.
+which there is `tests/simulated_device`. It lacks cuDNN, Triton, and kernels that torch compiles at run time. The replay
+of a graph counts as one kernel, and a wait during a capture is an error, as on a GPU.
 """
 
 import ctypes

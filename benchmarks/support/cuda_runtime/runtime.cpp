@@ -69,7 +69,16 @@ bool have_all_queued(long num_allreduces) {
   return true;
 }
 
+std::atomic<void*> capturing_stream;
+std::atomic<long> num_captures;
+thread_local bool is_capturing_thread;
+
+cudaStreamCaptureStatus capture_status(void* stream) {
+  return stream && stream == capturing_stream ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
+}
+
 int wait_for_device(long num_allreduces = queued_allreduces()) {
+  if (is_capturing_thread) return cudaErrorStreamCaptureUnsupported;
   while (!have_all_queued(num_allreduces)) usleep(500);
   if (!is_drained) ++counts[gettid() == getpid() ? kWaits : kBackgroundWaits];
   is_drained = true;
@@ -286,8 +295,6 @@ SUCCEEDS(cudaThreadExchangeStreamCaptureMode)
 USES_DEVICE(cudaStreamQuery)
 USES_DEVICE(cudaStreamWaitEvent)
 ANSWERS_ZERO(cudaStreamGetPriority)
-ANSWERS_ZERO(cudaStreamIsCapturing)
-ANSWERS_ZERO(cudaStreamGetCaptureInfo)
 int cudaDeviceGetStreamPriorityRange(int* lowest, int* highest) { return answer(lowest, 0) | answer(highest, -5); }
 int cudaStreamSynchronize() { return wait_for_device(); }
 int cudaDeviceSynchronize() { return wait_for_device(); }
@@ -309,6 +316,38 @@ int cudaEventDestroy(Event* event) {
   delete event;
   return cudaSuccess;
 }
+
+// Graphs
+
+int cudaStreamBeginCapture(void* stream) {
+  capturing_stream = stream;
+  is_capturing_thread = true;
+  ++num_captures;
+  return use_device();
+}
+
+int cudaStreamEndCapture(void*, void** graph) {
+  capturing_stream = nullptr;
+  is_capturing_thread = false;
+  return create_handle(graph);
+}
+
+int cudaStreamIsCapturing(void* stream, cudaStreamCaptureStatus* status) {
+  return answer(status, capture_status(stream));
+}
+
+int cudaStreamGetCaptureInfo(void* stream, cudaStreamCaptureStatus* status, long* id, void** graph) {
+  if (id) *id = num_captures;
+  if (graph) *graph = stream;
+  return cudaStreamIsCapturing(stream, status);
+}
+
+int cudaGraphGetNodes(void*, void*, size_t* num_nodes) { return answer(num_nodes, size_t{1}); }
+CREATES_HANDLE(cudaGraphInstantiate)
+CREATES_HANDLE(cudaGraphInstantiateWithFlags)
+ENQUEUES(kKernels, cudaGraphLaunch)
+SUCCEEDS(cudaGraphDestroy)
+SUCCEEDS(cudaGraphExecDestroy)
 
 // Kernels
 
