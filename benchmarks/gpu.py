@@ -6,27 +6,33 @@
     vs. DDP     a short training with AdamW and an all-reduced loss: by DDP on the CPU, by DDP, by gossip, with averaged
                 gradients, with peers of two ranks, and with an overflow of float16. Each uses NCCL if there is a GPU
                 for each of its ranks, which takes up to four. Otherwise its ranks share the GPUs, and use gloo
-    on Ray      a few hundred steps of configs/cifar10.yaml on generated images, with a peer on each GPU, at least two
+    on Ray      15 epochs of configs/cifar10.yaml: its eight peers, and for DDP one peer with the batches of all.
+                Without CIFAR-10 or overrides that name other data, it says so, and takes generated images
     peers       the speed of two peers that share the GPU, with and without rounds, what `auto` chooses, and the waits
                 for the GPU that torch reports
     trainer     images per second of the built-in trainer, compared with a plain PyTorch loop on one fixed batch
+    captured    the models that the trainer's CUDA graphs give, compared with those of eager steps
     state       the time of the blocking copies to which rounds fall back, and images per second of augmented batches
     gradients   the GPU's time to quantize gradients and to apply their mean, and whether the CPU decodes the same bits
     costs       what `ray-gossip plan` measures on this GPU
 
 Checks: the means are right, the references are equal, shared memory is pinned, no round falls back to the CPU,
-no step waits for the GPU, the short trainings end with the same loss, and the run on Ray learns.
+no step waits for the GPU, the short trainings end with the same loss, captured steps give the eager model, and the run
+on Ray ends at most 0.01 below DDP's accuracy, with at most 100 threads in a network process.
 Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed. Peers keep 0.85 of their speed with
 the default settings, and 0.97 with a round every 2 s.
 
     python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512: planned for 10 minutes
     python benchmarks/gpu.py --tiny      the checks without the targets, on any device
+    python benchmarks/gpu.py --part on_ray data.root=/mnt/data       one part, with overrides for the run on Ray
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
+import math
 import os
 import statistics
 import subprocess
@@ -37,14 +43,18 @@ import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import psutil
 import torch
+from support.captured_steps import CASES, Comparison, compare_with_eager
 from support.generated_images import SCALE, generate
 from support.peers import ReusablePeer, averaged_share, call_all, start_peers
+from support.processes import ProcessTag
 from support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from support.report import conclude, make_parser, print_table
 from support.training import build_model
@@ -53,13 +63,15 @@ import ray_gossip
 from ray_gossip import data
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.cli.plan.costs import measure_costs
-from ray_gossip.config import Config, GossipConfig, parse
+from ray_gossip.config import Config, GossipConfig, load, parse
 from ray_gossip.events.records import RoundReport
 from ray_gossip.state.gradients import ModelGradients
+from ray_gossip.state.tensors.cuda_graph import supports_graphs
 from ray_gossip.state.tensors.device import CPU, collective_backend, describe_device, gpu_count, standalone_device
 from ray_gossip.state.tensors.host_link import DeviceLink
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
+from ray_gossip.swarm.access.identity import network_process_name
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.gradient_codec import GradientCodec
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -77,7 +89,10 @@ MAX_JOIN_ERROR = 0.1  # of the mean weight, which falls by a few percent in the 
 TRAINING_STEPS = 100
 # From DDP on the CPU, relative to its loss. The overflow has the default pace, whose means may be late.
 MAX_LOSS_GAP = {"DDP": 0.01, "gradients": 0.01, "gossip": 0.05, "pairs": 0.05, "overflow": 0.25}
-MIN_ACCURACY_ON_RAY = 0.8
+SHIPPED_CONFIG = Path(__file__).resolve().parents[1] / "configs" / "cifar10.yaml"
+MIN_ACCURACY_ON_RAY, MAX_ACCURACY_GAP = 0.8, 0.01
+MAX_NETWORK_THREADS, THREAD_SAMPLE_S = 100, 0.5
+MAX_CAPTURE_ERROR = 0.01  # some kernels add in a random order
 DEADLINE = ("timeout", "--foreground", "600")  # sends SIGTERM; a killed launcher would leave its processes on the GPU
 FALLBACKS = ("compute on the CPU", "cannot pin")  # in notices
 
@@ -541,45 +556,96 @@ def _train_briefly(method: str, device: torch.device, backend: str, *, num_ranks
         return {"backend": backend, "ranks": num_ranks, **json.load(result)}
 
 
-def on_ray(size: Size, device: torch.device, failures: list[str]) -> dict[str, Any]:
-    """Trains the shipped config on a Ray of its own, and returns a part of the run's summary."""
-    num_gpus = min(8, gpu_count()) if device.type == "cuda" else 0  # Ray knows no simulated device
-    num_peers = max(2, num_gpus)
-    overrides = {
-        "swarm.num_peers": num_peers,
-        "swarm.gpus_per_peer": num_gpus / num_peers,
-        "swarm.cpus_per_peer": 0.5,
-        "data.name": None,
-        "data.root": None,
-        "data.factory": "support.generated_images:generate",
-        "data.args": {"num_train": 1280 * num_peers, "num_test": 200},
-        "train.precision": size.precision,
-        "train.epochs": 20,
-        "optimizer.warmup_steps": 100,  # five epochs, as in the config
-    }
+def on_ray(size: Size, device: torch.device, overrides: Sequence[str], failures: list[str]) -> dict[str, Any]:
+    """Trains the shipped config with its peers, and with one peer that has the batches of all, as DDP would."""
+    num_peers, batch_size = (2, 16) if size == TINY else (8, 64)
+    num_gpus = gpu_count() if device.type == "cuda" else 0  # Ray knows no simulated device
+    common = [f"train.precision={size.precision}", "train.epochs=15", "optimizer.warmup_steps=200"]
     if size == TINY:
-        overrides |= {"model.name": size.model, "train.epochs": 6, "data.batch_size": 16}
-        overrides |= {"optimizer.lr": 0.05, "optimizer.warmup_steps": 10}
+        common += [f"model.name={size.model}", "train.epochs=6", "optimizer.lr=0.05", "optimizer.warmup_steps=10"]
 
-    folder = Path(__file__).resolve().parent
-    command = [*DEADLINE, sys.executable, "-m", "ray_gossip", "train", str(folder.parent / "configs" / "cifar10.yaml")]
-    command += [f"{key}={json.dumps(value)}" for key, value in overrides.items()]
-    environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
-    with tempfile.TemporaryDirectory() as run_dir:
-        command += ["--run-dir", run_dir, "--json"]
-        ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    missing = None if overrides else load(SHIPPED_CONFIG).data.dataset_folder_if_missing()
+    is_generated = not overrides and (size == TINY or missing is not None)
+    if is_generated:
+        why = "--tiny is set" if size == TINY else f"there is no {missing}"
+        print(f"\nSKIPPED: the accuracy on CIFAR-10, because {why}. Generated images stand in, which are far easier.")
+        print("Run `ray-gossip data prepare configs/cifar10.yaml data.download=true`, or give overrides of data.*")
+        common += ["data.name=null", "data.root=null", "data.factory=support.generated_images:generate"]
+        common.append(f"data.args={{num_train: {1280 * num_peers}, num_test: 200}}")
+
+    found = {}
+    for name, peers in {"gossip": num_peers, "DDP": 1}.items():
+        gpu_share = 1 / math.ceil(peers / num_gpus) if num_gpus else 0
+        swarm = [f"swarm.num_peers={peers}", f"swarm.gpus_per_peer={gpu_share}", "swarm.cpus_per_peer=0.5"]
+        batch = f"data.batch_size={batch_size * num_peers // peers}"
+        found[name] = _train_on_ray([*common, *overrides, *swarm, batch], failures)
+    columns = ["num_peers", "merged_accuracy", "samples_per_s", "time_to_first_step_s", "network_threads"]
+    rows = [[name, *(figures[key] for key in columns)] for name, figures in found.items()]
+    print_table(f"configs/cifar10.yaml{' on generated images' if is_generated else ''}", ["", *columns], rows)
+
+    own, of_ddp = found["gossip"], found["DDP"]
+    if own["merged_accuracy"] < of_ddp["merged_accuracy"] - MAX_ACCURACY_GAP:
+        failures.append(f"the swarm has the accuracy {own['merged_accuracy']}, and DDP {of_ddp['merged_accuracy']}")
+    if own["merged_accuracy"] < MIN_ACCURACY_ON_RAY or not own["rounds"]["averaged"] or own["peers_lost"]:
+        failures.append(f"the run on Ray has not trained well: {own}")
+    if not 0 < own["network_threads"] <= MAX_NETWORK_THREADS:
+        failures.append(f"a network process had {own['network_threads']} threads, not 1 to {MAX_NETWORK_THREADS}")
+    return {"has_generated_images": is_generated, **found}
+
+
+def _train_on_ray(overrides: Sequence[str], failures: list[str]) -> dict[str, Any]:
+    """Trains the shipped config on a Ray of its own. Returns a part of the summary, and the most threads seen."""
+    tag = ProcessTag()
+    environment = {name: value for name, value in tag.environment().items() if name != "RAY_ADDRESS"}
+    command = [*DEADLINE, sys.executable, "-m", "ray_gossip", "train", str(SHIPPED_CONFIG), *overrides, "--json"]
+    most_threads = 0
+    with tempfile.TemporaryDirectory() as run_dir, ThreadPoolExecutor(1) as pool:
+        command += ["--run-dir", run_dir]
+        running = pool.submit(subprocess.run, command, env=environment, capture_output=True, text=True)
+        while not running.done():
+            most_threads = max(most_threads, _count_network_threads(tag))
+            time.sleep(THREAD_SAMPLE_S)
+    ended = running.result()
     if ended.returncode:
         raise ChildProcessError(f"ray-gossip train has failed:\n{ended.stdout}{ended.stderr}")
 
-    summary = json.loads(ended.stdout.splitlines()[-1])
-    found = {key: summary[key] for key in ("num_peers", "merged_accuracy", "samples_per_s", "time_to_first_step_s")}
-    print_table("configs/cifar10.yaml on generated images", [*found], [[*found.values()]])
-    found |= {key: summary[key] for key in ("rounds", "peers_lost", "troubles", "pace")}
-    if found["merged_accuracy"] < MIN_ACCURACY_ON_RAY or not found["rounds"]["averaged"] or found["peers_lost"]:
-        failures.append(f"the run on Ray has not trained well: {found}")
     lines = (ended.stdout + ended.stderr).splitlines()
     failures += [f"on Ray: {line}" for line in lines if any(each in line for each in FALLBACKS)]
-    return found
+    summary = json.loads(ended.stdout.splitlines()[-1])
+    keys = ["num_peers", "merged_accuracy", "samples_per_s", "time_to_first_step_s"]
+    keys += ["rounds", "peers_lost", "troubles", "pace"]
+    return {key: summary[key] for key in keys} | {"network_threads": most_threads}
+
+
+def _count_network_threads(tag: ProcessTag) -> int:
+    """Returns the threads of the network process that has the most."""
+    prefix = network_process_name(0).removesuffix("0")
+    most = 0
+    for process in tag.processes():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if process.name().startswith(prefix):
+                most = max(most, process.num_threads())
+    return most
+
+
+def captured_steps(size: Size, device: torch.device, failures: list[str]) -> dict[str, dict[str, float]]:
+    """Returns how the models of captured steps differ from those of eager ones."""
+    found = {}
+    for name, overrides in CASES.items():
+        if size == TINY and name != "cnn, mixed":
+            continue
+        if size.precision != "bf16":
+            overrides = [each for each in overrides if each != "train.precision=bf16"]
+        found[name] = result = compare_with_eager(overrides, device)
+        errors = result.parameter_error, result.buffer_error, result.loss_error
+        if not all(each < MAX_CAPTURE_ERROR for each in errors) or not result.has_same_random_state:
+            failures.append(f"{name}: captured steps differ from eager ones: {result}")
+        if supports_graphs(device) and not result.replayed_passes:
+            failures.append(f"{name}: no step was captured")
+
+    title = "captured steps beside eager ones" if supports_graphs(device) else f"{device} has no graphs: both are eager"
+    print_table(title, ["", *Comparison._fields], [[name, *result] for name, result in found.items()])
+    return {name: result._asdict() for name, result in found.items()}
 
 
 def costs_for_plan() -> dict[str, float]:
@@ -598,6 +664,8 @@ def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--tiny", action="store_true", help="use sizes for a CPU, without the targets")
     parser.add_argument("--report", type=Path, help="write all figures, failures and tracebacks to this JSON file")
+    parser.add_argument("--part", action="append", help="run only this part, by its key in the report")
+    parser.add_argument("overrides", nargs="*", help="KEY=VALUE for the runs on Ray, such as another data set")
     options = parser.parse_args()
     device = standalone_device()
     if device == CPU and not options.tiny:
@@ -611,14 +679,18 @@ def main() -> int:
         "mixed_pair": lambda: mixed_pair(size, device, failures),
         "late_join": lambda: late_join(device, failures),
         "beside_ddp": lambda: beside_ddp(device, failures),
-        "on_ray": lambda: on_ray(size, device, failures),
+        "on_ray": lambda: on_ray(size, device, options.overrides, failures),
         "peers": lambda: sharing(size, device, failures),  # before this process takes memory on the GPU
         "images_per_s": lambda: trainers(size, device),
+        "captured_steps": lambda: captured_steps(size, device, failures),
         "gradients": lambda: gradient_rounds(size, device, failures),
         "state": lambda: copies(size, device),
     }
     if not options.tiny:
         parts["costs"] = costs_for_plan
+    if unknown := [name for name in options.part or () if name not in parts]:
+        parser.error(f"--part {unknown[0]} is none of {', '.join(parts)}")
+    parts = {name: parts[name] for name in options.part or parts}
 
     figures: dict[str, Any] = {"device": describe_device(device), "devices": gpu_count(), "torch": torch.__version__}
     for name, run_part in parts.items():

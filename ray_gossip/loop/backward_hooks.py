@@ -92,7 +92,7 @@ class BackwardHooks:
                 self._num_open_blocks -= 1
 
     def end_synchronized_pass(self) -> None:
-        """Calls `on_backward`, unless the pass only accumulates. Call it after a pass that a CUDA graph has replayed."""
+        """Calls `on_backward`, unless the pass only accumulates. Call it after a CUDA graph has replayed one."""
         is_accumulating = self._num_open_blocks > 0 or (self.is_accumulating is not None and self.is_accumulating())
         if not is_accumulating:
             with torch.no_grad():
