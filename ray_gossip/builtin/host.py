@@ -28,6 +28,7 @@ from ray_gossip.models.weights import load_weights
 from ray_gossip.state.checkpoint_state import parse_snapshot, seed_random_generators, serialize_snapshot
 from ray_gossip.state.tensors.device import is_gpu_initialized
 from ray_gossip.swarm.access.identity import InitialPeer
+from ray_gossip.swarm.link.network_client import preloading_fork_server
 
 _LEDGER_NUMBER = -1  # identifies the built-in loop's data; a user's loop in the same swarm numbers its loaders from 0
 _EXTERNAL_RECORDS_S = 2.0
@@ -57,15 +58,16 @@ class BuiltinLoop:
         self._snapshot = snapshot
         self._has_snapshot = snapshot is not None
         self._is_late = role is None or (role.incarnation > 0 and not role.restarts_swarm)
-        dataset = data.load(config.data, factory=factories.data)
         is_new = not self._is_late and snapshot is None and resumed is None
-        self._model = models.build(
-            config.model,
-            **dataset.shapes,
-            seed=config.seed,
-            factory=factories.model,
-            loads_pretrained=is_new and config.model.weights is None,
-        )
+        with preloading_fork_server():
+            dataset = data.load(config.data, factory=factories.data)
+            self._model = models.build(
+                config.model,
+                **dataset.shapes,
+                seed=config.seed,
+                factory=factories.model,
+                loads_pretrained=is_new and config.model.weights is None,
+            )
         self._dataset = with_expected_scale(dataset, config, self._model)
         self._weight_notices: list[str] = []
         if is_new and config.model.weights is not None:

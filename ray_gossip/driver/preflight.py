@@ -8,6 +8,7 @@ Ray and need a connected cluster.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ParamSpec
@@ -177,14 +178,16 @@ def check_configs(
         yield from check_text(config, is_on_cluster=address is not None)
     for config in configs:
         yield from check_user_source(config, factories)
-    yield from run_check_and_yield_findings(
-        "here", check_user_code_in_subprocess, configs, factories=factories, import_modules=address is None
-    )
+
     # On a cluster, or with GPUs of several kinds, it depends on where a peer is placed. The peer checks it there.
-    if address is None and (in_bfloat16 := [*filter(_needs_bfloat16, configs)]):
-        gpus = list_gpus()
-        if not any(gpu.has_bfloat16 for gpu in gpus):
-            yield from check_gpus_support_bfloat16("here", in_bfloat16[0], gpus)
+    in_bfloat16 = [*filter(_needs_bfloat16, configs)] if address is None else []
+    with ThreadPoolExecutor(1) as pool:  # both checks wait for a subprocess that imports torch
+        gpus = pool.submit(list_gpus) if in_bfloat16 else None
+        yield from run_check_and_yield_findings(
+            "here", check_user_code_in_subprocess, configs, factories=factories, import_modules=address is None
+        )
+    if gpus is not None and not any(gpu.has_bfloat16 for gpu in gpus.result()):
+        yield from check_gpus_support_bfloat16("here", in_bfloat16[0], gpus.result())
 
 
 def check_gpus_support_bfloat16(where: str, config: Config, gpus_without_bfloat16: Sequence[Gpu]) -> Iterator[Finding]:

@@ -55,6 +55,14 @@ def pid_namespace() -> int:
     return Path("/proc/self/ns/pid").stat().st_ino
 
 
+def is_abstract_socket_bound(name: str) -> bool:
+    """Returns whether a Unix socket has this name, which begins with NUL, without connecting to it."""
+    try:
+        return name.replace("\0", "@").encode() in Path("/proc/self/net/unix").read_bytes()
+    except OSError:  # a sandbox may hide the file
+        return False
+
+
 def create_memfd(name: str) -> int:
     """Returns a descriptor of anonymous memory, which is freed with its last descriptor. Raises OSError."""
     if hasattr(os, "memfd_create"):

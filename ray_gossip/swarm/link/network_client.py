@@ -20,7 +20,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import replace
@@ -54,7 +54,7 @@ from ray_gossip.swarm.protocol.group_formation import NOT_KNOWN_YET
 from ray_gossip.swarm.protocol.members import Member, MembershipView
 from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
-from ray_gossip.system.linux import create_memfd, open_process_exit_fd
+from ray_gossip.system.linux import create_memfd, is_abstract_socket_bound, open_process_exit_fd
 from ray_gossip.system.log import configure_logger, log_environment
 
 logger = logging.getLogger(__name__)
@@ -600,6 +600,23 @@ def start_network_process() -> StartedProcess:
     raise SwarmError(
         f"the network process of this peer did not start: {why}; does `python -c 'import hivemind'` work there?"
     )
+
+
+@contextlib.contextmanager
+def preloading_fork_server() -> Iterator[None]:
+    """Lets the fork server import torch and hivemind during the block, unless it runs. That takes seconds.
+
+    If it fails, or has exited for lack of work by then, `start_network_process` starts it again.
+    """
+    name = fork_server_address()
+    if is_abstract_socket_bound(name):  # a connection would make it fork
+        yield
+        return
+
+    thread = threading.Thread(target=_start_fork_server, args=[name], name="fork server start", daemon=True)
+    thread.start()
+    yield
+    thread.join()
 
 
 def _start_fork_server(name: str) -> str:
