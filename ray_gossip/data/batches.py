@@ -157,7 +157,7 @@ class Batches(Iterator[Batch]):
         draws, position = [], self.samples
         for each in (indices, *later):
             generator = self._new_generator(position, each[0])
-            draws.append(self._add_augmentation(torch.tensor(each, device="cpu"), generator))
+            draws.append(self._add_augmentation(torch.from_numpy(np.array(each, dtype=np.int64)), generator))
             position += len(each)
         self._upcoming, *self._later = draws
         self._peer_seed = indices[0]

@@ -29,6 +29,7 @@ from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundRe
 from ray_gossip.state.tensors.device import advise_without_bfloat16
 from ray_gossip.state.tensors.host_link import MemoryCheck
 from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
 from ray_gossip.swarm.codec.round_memory import low_rank_memory_bytes, workspace_bytes
@@ -39,6 +40,7 @@ from tests.swarm.test_sharded import fsdp, pretend_machines
 from tests.swarm.test_simulated_device import keep_fork_server
 from tests.swarm.workers import RUN_S, only, run, start_workers
 from tests.torchrun import run_ranks
+from tests.unit.trainers import make_trainer
 
 pytestmark = pytest.mark.skipif(bool(cuda_runtime.why_not()), reason=cuda_runtime.why_not())
 
@@ -140,6 +142,71 @@ def check_builtin_loop(overrides):
 @pytest.mark.parametrize("overrides", [["train.precision=bf16"], ["train.precision=fp16"]])
 def test_builtin_loop_trains_and_averages_on_cuda(on_cuda, overrides):
     on_cuda(check_builtin_loop, overrides)
+
+
+def check_captured_loop(overrides):
+    keys = ["model.name=mlp", "swarm.num_peers=2", "swarm.gpus_per_peer=1", "train.local_steps=12", *overrides]
+    with start_workers(config.load(overrides=keys)) as peers:
+        records, _ = peers.call_all(run)
+    assert sum(report.outcome == "averaged" for report in only(RoundReport, records)) == 12
+
+
+@pytest.mark.slow
+def test_captured_steps_average_their_gradients_once(on_cuda):
+    on_cuda(check_captured_loop, ["gossip.average=gradients", "train.accumulate=2"])
+
+
+def count_step(trainer):
+    trainer.step()
+    before = cuda_runtime.read_counts()
+    trainer.step()
+    return cuda_runtime.read_counts().since(before)
+
+
+def make_mlp_trainer(**sections):
+    return make_trainer(
+        model=nn.Sequential(nn.Flatten(), *(nn.Linear(64, 64) for _ in range(20)), nn.Linear(64, 10)),
+        device=torch.device("cuda"),
+        data={"augment": "standard", "crop_padding": 1},
+        **sections,
+    )
+
+
+def check_step_is_captured():
+    for optimizer in ("SGD", "AdamW"):
+        trainer = make_mlp_trainer(optimizer={"name": optimizer}, train={"precision": "bf16", "label_smoothing": 0.1})
+        counts = count_step(trainer)
+        assert counts.waits == 0
+        assert counts.kernels <= 10
+
+        saved = copy_state_to_cpu(trainer.state_dict())
+        trainer.load_state_dict(saved)
+        trainer.write_state(torch.zeros(trainer.averaged.size))
+        trainer.evaluate()
+        trainer.set_shard(torch.arange(1000))
+        assert count_step(trainer).kernels == counts.kernels
+
+
+def test_builtin_step_takes_few_launches_also_after_resume_and_new_shard(on_cuda):
+    on_cuda(check_step_is_captured)
+
+
+def check_step_runs_eagerly():
+    moved = make_mlp_trainer()
+    moved.step()
+    parameter = next(moved.model.parameters())
+    parameter.data = parameter.data.clone()
+    assert count_step(moved).kernels > 60
+
+    assert count_step(make_mlp_trainer(train={"loss": "torch.nn.functional:cross_entropy"})).kernels > 60
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.cuda, "mem_get_info", lambda _: (10**6, 10**9))
+        assert count_step(make_mlp_trainer()).kernels > 60
+
+
+def test_step_is_eager_after_move_with_own_loss_or_without_memory(on_cuda):
+    on_cuda(check_step_runs_eagerly)
 
 
 def check_costs_are_measured():

@@ -53,8 +53,8 @@ class CudaGraph:
             with _restoring(buffers):
                 needed_bytes = self._warm_up(function, inputs)
             torch.cuda.empty_cache()  # no other stream could use the memory of the warm-up
-            free_bytes, _ = torch.cuda.mem_get_info(torch.cuda.current_device())
-            if needed_bytes > _MAX_MEMORY_SHARE * self._gpu_share * free_bytes:
+            free_bytes, total_bytes = torch.cuda.mem_get_info(torch.cuda.current_device())
+            if needed_bytes > _MAX_MEMORY_SHARE * min(free_bytes, self._gpu_share * total_bytes):
                 return
 
             # The default mode would forbid the peer's other threads to wait for their events meanwhile.
