@@ -36,7 +36,15 @@ LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy
 class LonePeer:
     """A peer whose rounds of four bits all average, with the mean that is in `memory.answer`. Its reference is 0."""
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer, *, is_sampled: bool = False, rank: int = 0) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        *,
+        is_sampled: bool = False,
+        rank: int = 0,
+        codec_class: type[Codec] = Codec,
+    ) -> None:
         self.state = LoopState(model, averaged := ModelState(model), optimizer)
         for parameter in model.parameters():
             parameter.grad = parameter.detach().clone()
@@ -47,7 +55,7 @@ class LonePeer:
         )
         self.memory = SharedBuffers(averaged.size, len(averaged.checked_parameters))
         self.notices: list[Notice] = []
-        self.codec = Codec(options.gossip, BlockLayout.from_shape(StateShape.from_model_state(averaged)))
+        self.codec = codec_class(options.gossip, BlockLayout.from_shape(StateShape.from_model_state(averaged)))
         network: Any = SimpleNamespace(memory=self.memory, notices=self.notices, view=SimpleNamespace(present=()))
         self.exchange = StateExchange(options, network, self.codec)
         self.exchange.attach(self.state)

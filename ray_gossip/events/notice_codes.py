@@ -71,7 +71,7 @@ NoticeCode = Literal[
     "slow_peer",  # a peer is much slower than the others
     "slow_link",  # the link to some peers limits what their groups send
     "shared_link",  # one peer for each node would send less
-    "no_kernels",  # rounds run without the fast CPU kernels
+    "no_kernels",  # rounds run without the fast kernels of the CPU or the GPU
     "round_device",  # rounds have moved between the accelerator and the CPU
     "unpinned_memory",  # steps wait for the copies of each round
     "gain_on_host",  # the accelerator has no room for the gain's copy of the parameters

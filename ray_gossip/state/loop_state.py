@@ -184,11 +184,29 @@ class LoopState:
 
     @contextlib.contextmanager
     def _flat_views_in_general(self, *, write: bool) -> Iterator[list[Tensor]]:
-        self._changed_moments = ()
-        with self.optimizer_eval_mode(), _FlatViews(self.averaged.flat_tensors(), write) as vectors:
+        with self.stored_tensors(write=write) as flat, _FlatViews(flat, write) as vectors:
             yield vectors
+
+    @contextlib.contextmanager
+    def stored_tensors(self, *, write: bool = False) -> Iterator[FlatTensors]:
+        """Is like `flat_views`, but copies nothing. It serves kernels that work on the tensors where they lie."""
+        self._changed_moments = ()
+        with self.optimizer_eval_mode() if self._has_optimizer_modes else contextlib.nullcontext():
+            yield self.averaged.flat_tensors()
         if write and not self.is_sharded:
             self._broadcast_change_to_ranks(_Changed(second_moments=self._changed_moments))
+
+    def stored_second_moments(self, span: range, *, write: bool) -> list[tuple[SecondMoment | None, slice, slice]]:
+        """Returns the second moment of each parameter in a range, and their overlap in the parameter and in the range.
+
+        Call it inside `stored_tensors`, in a peer that is not sharded.
+        """
+        parameters, found = self.averaged.checked_parameters, {}
+        for index, own, place in self.averaged.positions.overlaps(span.start, span.stop):
+            found[index] = self.optimizer_steps.second_moment(parameters, index), own, place
+        if write:
+            self._changed_moments = tuple((index, "values") for index, each in found.items() if each[0] is not None)
+        return [*found.values()]
 
     def copy_memory_bytes(self) -> tuple[int, int]:
         flat = self.averaged.build_flat_tensors(is_on_host=False)

@@ -30,6 +30,7 @@ from ray_gossip.state.tensors.device import advise_without_bfloat16
 from ray_gossip.state.tensors.host_link import MemoryCheck
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
+from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
 from ray_gossip.swarm.codec.round_memory import low_rank_memory_bytes, workspace_bytes
@@ -232,6 +233,20 @@ def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
     found = on_cuda(count_launches, build_resnet, "channels_last")
     assert found["kernels"] + found["copies"] <= 60
     assert found["waits"] == 0
+
+
+def check_rounds_without_triton():
+    model = make_model().cuda()
+    peer = LonePeer(model, torch.optim.SGD(model.parameters(), 0.1), codec_class=FusedCodec)
+    peer.run_round()
+    peer.run_round()
+    assert peer.codec.planner.references[0].values.is_cuda
+    (notice,) = peer.notices
+    assert "use torch instead of the faster Triton kernels" in notice.text
+
+
+def test_gpu_on_which_triton_fails_computes_with_torch_and_says_so(on_cuda):
+    on_cuda(check_rounds_without_triton)
 
 
 def count_low_rank_round(model_name, rank):

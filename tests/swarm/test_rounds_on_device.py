@@ -60,6 +60,37 @@ def check_link_copies_to_device_before_later_work():
     assert link.to_device(sources).cpu().tolist() == [0, 0, 7, 7]
 
 
+def check_download_follows_queued_work():
+    link, (target, _) = make_link()
+    torch.sim.sleep(SLOW_STEP_S)
+    source = torch.arange(1, 3, device="sim").byte()
+    link.download(source, target)
+    assert target.tolist() == [0, 0]
+    link.mark_queued_work()()
+    assert target.tolist() == [1, 2]
+
+
+def check_rounds_reuse_buffers_of_side_stream_without_races():
+    link, (message, answer) = make_link()
+    sent, received = (torch.zeros(2, dtype=torch.uint8, device="sim") for _ in range(2))
+    total = torch.zeros(2, device="sim")
+    torch.sim.counts.clear()
+    for round in range(1, 5):
+        sent.fill_(round)
+        link.download(sent, message)
+        if round == 2:  # it fails at once
+            link.follow_download()
+            continue
+        link.mark_queued_work()()
+        answer.copy_(10 * message)
+        torch.sim.sleep(STEP_S)
+        for _ in range(2):  # a peer that catches up uploads again without a download
+            link.upload(answer, received)
+            total += received
+    assert total.cpu().tolist() == [160, 160]
+    assert torch.sim.counts["races"] == 0
+
+
 def check_host_copy_arrives_after_queued_work():
     torch.sim.sleep(SLOW_STEP_S)
     assert HostCopy(torch.full((), 7, device="sim")).result() == 7
@@ -142,6 +173,8 @@ COPY_CHECKS = [
     check_overflows_are_read_one_step_late,
     check_link_copies_to_host_after_queued_work,
     check_link_copies_to_device_before_later_work,
+    check_download_follows_queued_work,
+    check_rounds_reuse_buffers_of_side_stream_without_races,
     check_host_copy_arrives_after_queued_work,
     check_periodic_drift_check_does_not_wait,
     check_progress_covers_only_finished_steps,

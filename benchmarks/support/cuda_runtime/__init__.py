@@ -90,7 +90,12 @@ def why_not() -> str:
 def environment() -> dict[str, str]:
     """Returns the environment variables of a process that has the stand-in, which it compiles if necessary."""
     path = [str(_ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
-    return os.environ | {"LD_PRELOAD": str(_compile()), "PYTHONPATH": os.pathsep.join(path), "OMP_NUM_THREADS": "1"}
+    return os.environ | {
+        "LD_PRELOAD": str(_compile()),
+        "PYTHONPATH": os.pathsep.join(path),
+        "OMP_NUM_THREADS": "1",
+        "TRITON_DEFAULT_BACKEND": "none",  # Triton then raises before it asks the driver, and rounds use torch
+    }
 
 
 def _compile() -> Path:

@@ -21,7 +21,6 @@ from ray_gossip.state.tensors.device import CPU, tensor_buckets_for_transfer
 from ray_gossip.state.tensors.shard import Concatenation
 
 _CPU_BUCKET_SIZE = 2**18  # values, which the cache holds
-_MAX_INDEXED_SIZE = 2**22  # a larger tensor is worth a kernel of its own, and so needs no memory for indices
 
 
 class FlatTensors:
@@ -31,7 +30,6 @@ class FlatTensors:
         num_parameters: how many of the leading tensors keep a remainder if their dtype is narrower than float32.
         variances: the indices of running variances. One that would become negative keeps its value, because the layer
             would return NaN. That happens when it has dropped during a round.
-        is_reused: it serves many rounds, so it pays to build the indices that reorder a whole bucket at once.
         is_on_host: copies and remainders are in host memory, because the device has no room. Each copy waits for it.
     """
 
@@ -41,11 +39,11 @@ class FlatTensors:
         *,
         num_parameters: int = 0,
         variances: Sequence[int] = (),
-        is_reused: bool = False,
         is_on_host: bool = False,
     ) -> None:
         self.is_on_host = is_on_host
-        self._tensors = tensors
+        self.tensors = tensors
+        self.variance_indices = frozenset(variances)
         self._identities = [*map(_identify, tensors)]
         self._variances = defaultdict[tuple[torch.device, bool], list[int]](list)
         for index in variances:
@@ -54,7 +52,7 @@ class FlatTensors:
         with torch.inference_mode(False):  # or rounds outside that mode could not write to the views
             detached = [each.detach() for each in tensors]
             self._views = [each.view(-1) if is_flat_float(each) else each for each in detached]
-            groups = [*_group_copied_tensors(detached, num_parameters, may_index=is_reused)]
+            groups = [*_group_copied_tensors(detached, num_parameters)]
             self._buckets = [
                 _Bucket(detached, indices, is_parameter=indices[0] < num_parameters, is_on_host=is_on_host)
                 for indices in ([[index] for each in groups for index in each] if is_on_host else groups)
@@ -63,7 +61,7 @@ class FlatTensors:
 
     @property
     def lasting_bytes(self) -> int:
-        """The memory that remainders and indices take."""
+        """The memory that remainders take."""
         return sum(bucket.lasting_bytes for bucket in self._buckets)
 
     @property
@@ -96,11 +94,19 @@ class FlatTensors:
 
     def read_tensor(self, tensor: Tensor) -> Tensor:
         """Returns the values of one of the tensors in float32, in its shape."""
-        remainder = self._find_remainder(tensor)
+        remainder = self.find_remainder(tensor)
         values = tensor.detach()
         return (
             values.float() if remainder is None else _add_remainder(values, remainder.to(values.device).view_as(values))
         )
+
+    def allocate_remainders(self) -> list[int]:
+        """Creates the missing remainders, for kernels that change them in place.
+
+        Returns:
+            Their addresses, which change with `write` and `drop_remainders`.
+        """
+        return [bucket.allocate_remainder().data_ptr() for bucket in self._buckets if bucket.has_remainder]
 
     def drop_remainders(self) -> None:
         for bucket in self._buckets:
@@ -109,16 +115,16 @@ class FlatTensors:
     def add_remainders(self, other: FlatTensors) -> None:
         """Adds the remainders of the tensors that `other` has too. They may have moved since."""
         for bucket in self._buckets:
-            found = {index: other._find_remainder(self._tensors[index]) for index in bucket.indices}
+            found = {index: other.find_remainder(self.tensors[index]) for index in bucket.indices}
             sources = {index: each.to(bucket.device) for index, each in found.items() if each is not None}
             if not sources:
                 continue
-            if bucket.remainder is None:
-                bucket.remainder = torch.zeros(sum(bucket.sizes), dtype=torch.float32, device=bucket.device)
-            with torch.inference_mode(bucket.remainder.is_inference()):  # a round may have run in that mode
-                torch._foreach_add_([bucket.remainder[bucket.spans[index]] for index in sources], [*sources.values()])
+            remainder = bucket.allocate_remainder()
+            with torch.inference_mode(remainder.is_inference()):  # a round may have run in that mode
+                torch._foreach_add_([remainder[bucket.spans[index]] for index in sources], [*sources.values()])
 
-    def _find_remainder(self, tensor: Tensor) -> Tensor | None:
+    def find_remainder(self, tensor: Tensor) -> Tensor | None:
+        """Returns the remainder of one of the tensors as a view, in row-major order."""
         bucket, index = self._bucket_of.get(id(tensor), (None, 0))
         return None if bucket is None or bucket.remainder is None else bucket.remainder[bucket.spans[index]]
 
@@ -185,7 +191,7 @@ class JoinedVectors:
 
 
 class _Bucket:
-    """Tensors that are copied together. A tensor with gaps in its memory has a bucket of its own."""
+    """Tensors that are copied together. A tensor that is not contiguous has a bucket of its own."""
 
     def __init__(self, among: list[Tensor], indices: list[int], *, is_parameter: bool, is_on_host: bool) -> None:
         tensors = [among[index] for index in indices]
@@ -197,15 +203,18 @@ class _Bucket:
         self.remainder: Tensor | None = None
         self._tensors = tensors
         self._dtype = tensors[0].dtype
-        self._has_remainder = is_parameter and self._dtype.itemsize < 4
-        self._memories = [_in_memory_order(each).view(-1) for each in tensors] if len(tensors) > 1 else []
-        self._is_reordered = len(tensors) > 1 and not tensors[0].is_contiguous()
-        self._orders: tuple[Tensor, Tensor] | None = None
+        self.has_remainder = is_parameter and self._dtype.itemsize < 4
+        self._memories = [each.view(-1) for each in tensors] if len(tensors) > 1 else []
         self._values: Tensor | None = None  # from `read` until `write`
 
     @property
     def lasting_bytes(self) -> int:
-        return (4 * self._has_remainder + 8 * self._is_reordered) * sum(self.sizes)
+        return 4 * sum(self.sizes) if self.has_remainder else 0
+
+    def allocate_remainder(self) -> Tensor:
+        if self.remainder is None:
+            self.remainder = torch.zeros(sum(self.sizes), dtype=torch.float32, device=self.device)
+        return self.remainder
 
     def read(self, *, will_write: bool) -> Sequence[Tensor]:
         stored = self._gather()
@@ -222,34 +231,19 @@ class _Bucket:
         else:
             stored = values.to(self._dtype)
         self._scatter(stored)
-        if self._has_remainder:
+        if self.has_remainder:
             self.remainder = values.sub_(stored)
 
     def _gather(self) -> Tensor:
         if not self._memories:
             return self._tensors[0].to(self.device).contiguous().view(-1)
-        stored = torch.cat(self._memories)
-        return stored.index_select(0, self._get_orders()[0]) if self._is_reordered else stored
+        return torch.cat(self._memories)
 
     def _scatter(self, stored: Tensor) -> None:
         if not self._memories:
             self._tensors[0].copy_(stored.view(self._tensors[0].shape))
             return
-        if self._is_reordered:
-            stored = stored.index_select(0, self._get_orders()[1])
         torch._foreach_copy_(self._memories, stored.split_with_sizes(self.sizes))
-
-    def _get_orders(self) -> tuple[Tensor, Tensor]:
-        """Returns the indices that turn the order of memory into row-major order, and those for the way back."""
-        if self._orders is None:
-            positions = torch.arange(sum(self.sizes), dtype=torch.int32, device=self._tensors[0].device)
-            to_rows, to_memory = torch.empty_like(positions), torch.empty_like(positions)
-            parts = (each.split_with_sizes(self.sizes) for each in (positions, to_rows, to_memory))
-            for tensor, own, rows, memory in zip(self._tensors, *parts, strict=True):
-                rows.view(tensor.shape).copy_(own.as_strided(tensor.shape, tensor.stride()))
-                memory.as_strided(tensor.shape, tensor.stride()).copy_(own.view(tensor.shape))
-            self._orders = to_rows, to_memory
-        return self._orders
 
 
 def is_flat_float(tensor: Tensor) -> bool:
@@ -257,27 +251,20 @@ def is_flat_float(tensor: Tensor) -> bool:
     return tensor.dtype is torch.float32 and tensor.is_contiguous()
 
 
-def _group_copied_tensors(tensors: Sequence[Tensor], num_parameters: int, *, may_index: bool) -> Iterator[list[int]]:
+def _group_copied_tensors(tensors: Sequence[Tensor], num_parameters: int) -> Iterator[list[int]]:
     """Yields the indices of the tensors of each bucket."""
     groups = defaultdict[tuple[Any, ...], list[int]](list)
     for index, tensor in enumerate(tensors):
         if is_flat_float(tensor):
             continue
-        saves_launches = may_index and not tensor.is_cpu and tensor.numel() <= _MAX_INDEXED_SIZE
-        if tensor.is_contiguous() or (saves_launches and _in_memory_order(tensor).is_contiguous()):
-            groups[tensor.device, tensor.dtype, tensor.is_contiguous(), index < num_parameters].append(index)
+        if tensor.is_contiguous():
+            groups[tensor.device, tensor.dtype, index < num_parameters].append(index)
         else:
             yield [index]
     for indices in groups.values():
         max_size = _CPU_BUCKET_SIZE if tensors[indices[0]].is_cpu else None
         for members, _ in tensor_buckets_for_transfer([tensors[index].numel() for index in indices], max_size=max_size):
             yield indices[members]
-
-
-def _in_memory_order(tensor: Tensor) -> Tensor:
-    if tensor.is_contiguous():
-        return tensor
-    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride().__getitem__, reverse=True))
 
 
 def _add_remainder(stored: Tensor, remainder: Tensor) -> Tensor:

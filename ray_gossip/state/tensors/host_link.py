@@ -21,7 +21,7 @@ OutOfMemoryError = torch.cuda.OutOfMemoryError  # of any accelerator; torch 2.4 
 
 
 class HostLinkError(Exception):
-    """A device cannot hold the tensors of a round, or its copies are faulty."""
+    """A device cannot hold the tensors of a round, or its copies or kernels are faulty."""
 
 
 class MemoryCheck:
@@ -89,12 +89,39 @@ class HostLink:
             target.copy_(part)
 
     def mark_queued_work(self) -> Callable[[], None]:
-        """Returns a function that waits for the work that the current stream has now. Any thread may call it."""
+        """Returns a function, for any thread, that waits for the current stream's present work, and for a download."""
         return lambda: None
+
+    def as_current_device(self) -> contextlib.AbstractContextManager[object]:
+        """Returns a context in which Triton launches its kernels on the link's device."""
+        return contextlib.nullcontext()
+
+    def copy_private(self, source: Tensor) -> Tensor:
+        """Returns a small tensor of this process on the device, without waiting for it."""
+        return source
+
+    def download(self, source: Tensor, target: Tensor) -> None:
+        """Copies bytes to the host after the work that is queued now, and beside later work.
+
+        Call `upload` or `follow_download` before any work that changes or frees `source`, or that uses `target`.
+        """
+        target.copy_(source)
+
+    def upload(self, source: Tensor, target: Tensor) -> None:
+        """Copies bytes to the device before later work, and beside all that was queued since the latest `download`.
+
+        That work must not use `target`.
+        """
+        target.copy_(source)
+
+    def follow_download(self) -> None:
+        """Makes later work of the current stream wait for the latest `download`."""
 
 
 class DeviceLink(HostLink):
-    """The link of a peer whose rounds compute on its accelerator. Copies are queued on the current stream.
+    """The link of a peer whose rounds compute on its accelerator.
+
+    `download` and `upload` have a side stream, so that they overlap training. Other copies use the current stream.
 
     Args:
         memory: uint8, which holds all tensors of the host that it gets. No other code may use this mapping with the
@@ -113,6 +140,8 @@ class DeviceLink(HostLink):
         self._module = module = torch.get_device_module(device)
         self._memory = memory
         self._pinned: set[int] = set()  # the addresses of pieces
+        self._side_stream: Any = None
+        self._downloaded: Any = None  # the event of a download that the current stream does not follow yet
         self.is_pinned = hasattr(module, "cudart")
         weakref.finalize(self, _unpin, device, memory, self._pinned, os.getpid()).atexit = False
         with _as_link_error(f"{device} cannot copy beside its work"):
@@ -132,19 +161,65 @@ class DeviceLink(HostLink):
         for piece, part in zip(pieces, _split_like(_bytes(source), pieces), strict=True):
             piece.copy_(part, non_blocking=self.is_pinned)
 
+    def as_current_device(self) -> contextlib.AbstractContextManager[object]:
+        context: contextlib.AbstractContextManager[object] = self._module.device(self.device)
+        return context
+
+    def copy_private(self, source: Tensor) -> Tensor:
+        return source.pin_memory().to(self.device, non_blocking=True)
+
+    def download(self, source: Tensor, target: Tensor) -> None:
+        side = self._get_side_stream()
+        side.wait_stream(self._module.current_stream(self.device))
+        pieces = [*self._split(target)]
+        with self._module.stream(side):
+            for piece, part in zip(pieces, _split_like(source, pieces), strict=True):
+                piece.copy_(part, non_blocking=self.is_pinned)
+        self._downloaded = self._record_event(side)
+
+    def upload(self, source: Tensor, target: Tensor) -> None:
+        side, current = self._get_side_stream(), self._module.current_stream(self.device)
+        if self._downloaded is None:  # otherwise the side stream already follows all that has read the previous upload
+            side.wait_stream(current)
+        pieces = [*self._split(source)]
+        with self._module.stream(side):
+            for part, piece in zip(_split_like(target, pieces), pieces, strict=True):
+                part.copy_(piece, non_blocking=self.is_pinned)
+        current.wait_stream(side)
+        self._downloaded = None
+
+    def follow_download(self) -> None:
+        if self._downloaded is not None:
+            self._module.current_stream(self.device).wait_event(self._downloaded)
+            self._downloaded = None
+
     def mark_queued_work(self) -> Callable[[], None]:
-        event = self._module.Event(**({"blocking": True} if self.device.type == "cuda" else {}))  # it does not spin
-        event.record(self._module.current_stream(self.device))
+        events = [self._record_event(self._module.current_stream(self.device))]
+        if self._downloaded is not None:
+            events.append(self._downloaded)
 
         def wait() -> None:
             set_current_device(self.device)  # a new thread has GPU 0, on which CUDA could create a context
-            event.synchronize()
+            for event in events:
+                event.synchronize()
 
         return wait
 
     def wait_for_queued_work(self) -> None:
         """Waits in the training thread, whose current device it leaves as it is."""
         self._module.current_stream(self.device).synchronize()
+        if self._side_stream is not None:
+            self._side_stream.synchronize()
+
+    def _get_side_stream(self) -> Any:
+        if self._side_stream is None:
+            self._side_stream = self._module.Stream(self.device)
+        return self._side_stream
+
+    def _record_event(self, stream: Any) -> Any:
+        event = self._module.Event(**({"blocking": True} if self.device.type == "cuda" else {}))  # it does not spin
+        event.record(stream)
+        return event
 
     def _split(self, tensor: Tensor) -> Iterator[Tensor]:
         """Yields the bytes of a tensor, piece by piece, and pins these pieces."""

@@ -206,7 +206,6 @@ class ModelState:
             [*map(local_tensor, self.current_tensors())],
             num_parameters=len(self.checked_parameters),
             variances=[index for index, part in enumerate(self._specs) if part.is_variance],
-            is_reused=True,
             is_on_host=is_on_host,
         )
 

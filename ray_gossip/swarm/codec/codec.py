@@ -7,7 +7,8 @@ The changes of a group sum to zero, and what rounding leaves out stays in `x_i -
 fails changes nothing. `planning.py` says which r a round uses, and `slice_mean.py` computes the mean. A message may
 hold only a part of `x_i - r`; its layout says which (`message_layout.py`).
 
-The arithmetic takes a few rows at a time, and messages stay in host memory. So a device holds little but references.
+This torch code takes a few rows at a time, and leaves messages in host memory. So it needs little of a device's memory.
+`fused.py` runs the usual rounds faster.
 """
 
 from __future__ import annotations

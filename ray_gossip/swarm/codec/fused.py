@@ -1,4 +1,4 @@
-"""A codec that runs the usual rounds of a model in host memory with the kernels of `kernels.py`."""
+"""A codec that runs the usual rounds with kernels: those of `kernels.py`, or on a GPU those of `triton_kernels.py`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.flat_tensors import is_flat_float
 from ray_gossip.state.tensors.shard import Concatenation
 from ray_gossip.state.training_state import MIN_SECOND_MOMENT, TrainingState
 from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.codec.device_rounds import DeviceRounds
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import PIECE
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -31,10 +33,13 @@ class _Tables(NamedTuple):
 
 
 class FusedCodec(Codec):
-    """Uses the CPU kernels where it can. It falls back to `Codec` for other rounds, and while they are compiled.
+    """Uses kernels where it can. It falls back to `Codec` for other rounds, and while the CPU's are compiled.
 
-    They cover stripes with a reference and without outer momentum, in a peer that is not sharded. Unlike
-    torch, they do not advance autograd's version counters. The optimizer's step before a round does.
+    They cover stripes without masks or outer momentum, in a peer that is not sharded. The CPU's also need a reference.
+    Unlike torch, they do not advance autograd's version counters. The optimizer's step before a round does.
+
+    Attributes:
+        device_rounds: the kernels of the link's GPU, if it has any. The exchange sets them.
     """
 
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
@@ -43,16 +48,55 @@ class FusedCodec(Codec):
         self._padding = torch.zeros(num_padded, dtype=torch.float32, device=CPU)
         self._tables: _Tables | None = None
         self._tables_key: object = None
+        self.device_rounds: DeviceRounds | None = None
         CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
-        if not self._encode_fused(state, out):
+        self._link.follow_download()  # of a round that was abandoned
+        if not (self._encode_on_device(state, out) or self._encode_fused(state, out)):
             super().encode(state, out)
 
+    def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
+        super().end_round(result, state, answer)
+        self._link.follow_download()  # a round may fail before its message has arrived, and a snapshot may follow
+
     def _apply(self, state: TrainingState, answer: Tensor, reference: Reference | None, result: RoundResult) -> None:
+        if self._apply_on_device(state, answer, reference, result):
+            return
         values = None if reference is None else reference.values
         if values is None or not self._apply_fused(state, answer, values, result):
             super()._apply(state, answer, reference, result)
+
+    # ---- on a GPU -------------------------------------------------------------------------------------------------
+
+    def _encode_on_device(self, state: TrainingState, out: Tensor) -> bool:
+        """Returns False, and writes nothing, if the kernels do not cover this round."""
+        rounds, reference = self.device_rounds, self.planner.reference
+        if rounds is None:
+            return False
+        rounds.forget_message()
+        if not isinstance(state, LoopState) or self._outer or self.rows.has_masks:
+            return False
+
+        if not rounds.encode(state, None if reference is None else reference.values, self.planner.plan.format, out):
+            return False
+        self._sent = out
+        return True
+
+    def _apply_on_device(
+        self, state: TrainingState, answer: Tensor, reference: Reference | None, result: RoundResult
+    ) -> bool:
+        """Returns False, and changes no value, if the kernels do not cover this round."""
+        assert result.plan is not None
+        if self.device_rounds is None or not isinstance(state, LoopState):
+            return False
+
+        if reference is not None and reference.values is None:
+            reference.values = self.rows.new_blocks()
+        values = None if reference is None else reference.values
+        return self.device_rounds.apply(state, values, result.plan.format, answer, alpha=result.alpha(self._gossip))
+
+    # ---- on the CPU -----------------------------------------------------------------------------------------------
 
     def _usable_kernels(self, state: TrainingState, format: MessageFormat) -> Kernels | None:
         kernels = CACHE.get(may_compile=True)

@@ -18,6 +18,7 @@ from torch import Tensor
 from ray_gossip.state.gradients import GradientKind, ModelGradients
 from ray_gossip.state.tensors.flat_tensors import FlatTensors, is_flat_float
 from ray_gossip.state.tensors.host_link import HostLink
+from ray_gossip.swarm.codec.device_kernels import DeviceKernels
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import PIECE
 from ray_gossip.swarm.codec.quantization import (
@@ -27,6 +28,7 @@ from ray_gossip.swarm.codec.quantization import (
     quantize_gradients,
 )
 from ray_gossip.swarm.codec.rank_rows import RankRows
+from ray_gossip.swarm.codec.tensor_table import NotCoveredError, Table, describe_parameters
 from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 
@@ -41,9 +43,12 @@ class GradientCodec:
         self.move_to(HostLink())
         CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
 
-    def move_to(self, link: HostLink) -> None:
-        """Makes the link's device that of the arithmetic, and drops the residual."""
+    def move_to(self, link: HostLink, kernels: DeviceKernels | None = None) -> None:
+        """Makes the link's device that of the arithmetic, and drops the residual. A GPU may bring its `kernels`."""
         self.link = link
+        self._device_kernels = kernels
+        self._table: Table | None = None
+        self._table_key: object = None
         self._residual: Tensor | None = None
         self._is_residual_applied = True
         self._zero = zero = torch.zeros(1, dtype=torch.float32, device=link.device)
@@ -72,6 +77,8 @@ class GradientCodec:
         if self._residual is None and format.bits < 32:
             self._residual = torch.zeros(self._rows.shape, dtype=torch.float32, device=link.device)
 
+        if self._encode_on_device(gradients, format, message.blocks):
+            return
         if (kernels := self._usable_kernels(gradients)) is not None:
             residual = None if self._residual is None else self._residual.data_ptr()
             kernels.encode_gradients(*self._locate(gradients), residual, layout.pack_fragment(message, format))
@@ -96,7 +103,7 @@ class GradientCodec:
         gradients = self._gradients.allocate(kinds)
         if (kernels := self._usable_kernels(gradients)) is not None:
             kernels.decode_gradients(*self._locate(gradients), self._layout.pack_fragment(message, agreed))
-        else:
+        elif not self._decode_on_device(gradients, agreed, message.blocks):
             flat = self._flatten(gradients)
             present = flat.read(will_write=True)
             remaining = iter(present)
@@ -112,6 +119,44 @@ class GradientCodec:
                     self._gradients.make_sparse(index, message.others)
         if len(message.others) > num_flags:
             self._write_statistics(message.others[num_flags:], self._gradients.statistic_flags(message.others))
+
+    def _encode_on_device(self, gradients: Sequence[Tensor | None], format: MessageFormat, out: Tensor) -> bool:
+        """Writes the blocks with a GPU's kernels. Returns False, and writes nothing, if these do not cover them."""
+        kernels = self._device_kernels
+        if kernels is None or not kernels.covers(format):
+            return False
+
+        with self.link.as_current_device():
+            if (table := self._locate_on_device(gradients)) is None:
+                return False
+            kernels.encode_gradients(table, self._residual, format.bits)
+            self.link.download(kernels.sent[kernels.blocks_offset :][: out.numel()], out.view(-1))
+            self.link.follow_download()  # the step waits for the mean anyway
+        return True
+
+    def _decode_on_device(self, gradients: Sequence[Tensor | None], agreed: MessageFormat, blocks: Tensor) -> bool:
+        """Is the reverse of `_encode_on_device`."""
+        kernels = self._device_kernels
+        if kernels is None or not kernels.covers(agreed):
+            return False
+
+        with self.link.as_current_device():
+            if (table := self._locate_on_device(gradients)) is None:
+                return False
+            self.link.upload(blocks.view(-1), kernels.answer[kernels.blocks_offset :][: blocks.numel()])
+            kernels.decode_gradients(table, agreed.bits)
+        return True
+
+    def _locate_on_device(self, gradients: Sequence[Tensor | None]) -> Table | None:
+        """Returns None if the kernels cannot read a gradient. The allocator often gives each step the same memory."""
+        key = [None if each is None else (each.data_ptr(), each.dtype, each.stride()) for each in gradients]
+        if key != self._table_key:
+            try:
+                self._table = Table.upload(describe_parameters(gradients, self._layout, self.link.device), self.link)
+            except NotCoveredError:
+                self._table = None
+            self._table_key = key
+        return self._table
 
     def _write_statistics(self, total: Tensor, shares: Tensor) -> None:
         """Writes the mean of the members that have sent a statistic, who have this share of the group's weight.

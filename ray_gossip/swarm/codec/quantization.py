@@ -90,19 +90,13 @@ def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
         squared_length = torch.linalg.vector_norm(levels, dim=-1, keepdim=True).square_().clamp_(min=1)
         torch.div(levels.mul_(values).sum(dim=-1, keepdim=True), squared_length, out=scales)
         return
-    largest = largest_magnitude(values, dim=-1)
-    torch.mul(largest[..., None], HEADROOM / (half - 0.5 if bits == 4 else half - 1), out=scales)
+    largest = values.abs().amax(dim=-1, keepdim=True)
+    torch.mul(largest, HEADROOM / (half - 0.5 if bits == 4 else half - 1), out=scales)
     levels = values.div(scales.clamp(min=TINY))
     if bits == 4:
         _pack(levels.add_(half - 0.5), bits, out=codes)
     else:
         codes.view(_INTEGERS[bits]).copy_(levels.round_())
-
-
-def largest_magnitude(values: Tensor, *, dim: int) -> Tensor:
-    """The norm saves a launch, but a CPU does not vectorize it."""
-    largest: Tensor = values.abs().amax(dim) if values.is_cpu else torch.linalg.vector_norm(values, math.inf, dim)
-    return largest
 
 
 def quantize_without_bias(values: Tensor, random: np.random.Generator, *, out: Tensor) -> None:
@@ -115,17 +109,12 @@ def quantize_without_bias(values: Tensor, random: np.random.Generator, *, out: T
 
 def _pack(positions: Tensor, bits: int, *, out: Tensor) -> None:
     """Rounds down to codes of two or four bits. The first code of a byte is in its lowest bits."""
-    if positions.is_cpu:  # neighbouring bytes form a word, whose codes move into its lowest byte
-        words = positions.int().byte().view(torch.int16 if bits == 4 else torch.int32)
-        words |= words >> (8 - bits)
-        if bits == 2:
-            words |= words >> 12
-        out.copy_(words)
-        return
-    codes = positions.byte()  # strides save launches, but would be slow on a CPU
+    # Neighbouring bytes form a word, whose codes move into its lowest byte.
+    words = positions.int().byte().view(torch.int16 if bits == 4 else torch.int32)
+    words |= words >> (8 - bits)
     if bits == 2:
-        codes = torch.add(codes[..., ::2], codes[..., 1::2], alpha=4)
-    torch.add(codes[..., ::2], codes[..., 1::2], alpha=16, out=out)
+        words |= words >> 12
+    out.copy_(words)
 
 
 def dequantize(blocks: Tensor, bits: int) -> Tensor:
@@ -135,34 +124,14 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
     codes = blocks[..., :-_SCALE_BYTES]
     if bits >= 8:
         levels = codes.view(_INTEGERS[bits]).float()
-    elif not blocks.is_cpu:
-        return _look_up_levels(codes, bits) * _scales(blocks)  # torch multiplies float16 by bfloat16 in float32
-    elif bits == 2:  # numpy looks up short rows faster
-        table = _levels_of_byte(bits, blocks.device, torch.float32).numpy().view("V16").ravel()
-        levels = torch.from_numpy(table.take(codes.numpy(), mode="wrap").view(np.float32))
+    elif bits == 2:  # the reverse of `_pack`
+        words = codes.int()
+        words |= words << 12
+        levels = words.bitwise_or_(words << 6).bitwise_and_(0x03030303).view(torch.uint8).float().sub_(1)
     else:
         words = codes.short()
         levels = words.bitwise_or_(words << 4).bitwise_and_(0x0F0F).view(torch.uint8).float().sub_(7)
     return levels.view(*blocks.shape[:-1], BLOCK).mul_(_scales(blocks))
-
-
-def _look_up_levels(codes: Tensor, bits: int) -> Tensor:
-    """Returns the levels of packed codes on an accelerator, float16 [..., BLOCK].
-
-    One integer of a flat table holds all levels of a byte. For a table with rows of 16 bytes, torch would launch a CUDA
-    thread block for each index.
-    """
-    table = _levels_of_byte(bits, codes.device, torch.float16).view(-1).view(torch.int64 if bits == 2 else torch.int32)
-    levels = table.index_select(0, codes.int().view(-1))
-    return levels.view(torch.float16).view(*codes.shape[:-1], BLOCK)
-
-
-@functools.cache
-def _levels_of_byte(bits: int, device: torch.device, dtype: torch.dtype) -> Tensor:
-    """Returns [256, codes in a byte]. The device computes it, because a copy from the host would wait."""
-    shifts = torch.arange(0, 8, bits, dtype=torch.int32, device=device)
-    codes: Tensor = (torch.arange(256, dtype=torch.int32, device=device)[:, None] >> shifts) & (2**bits - 1)
-    return codes.to(dtype).sub_(2 ** (bits - 1) - 1)
 
 
 def quantize_gradients(gradients: Tensor, bits: int, *, out: Tensor) -> None:
@@ -353,6 +322,7 @@ class BlockSketch:
 
     Attributes:
         stride: every `stride`-th block is in the sample.
+        weights: of the sampled values, float32 [num_sampled, BLOCK].
     """
 
     def __init__(self, layout: BlockLayout, device: torch.device, *, max_blocks: int = _MAX_SKETCHED_BLOCKS) -> None:
@@ -362,14 +332,14 @@ class BlockSketch:
         self.num_sampled = math.ceil(num_blocks / self.stride)
         scale = math.sqrt(num_blocks / self.num_sampled)  # from a norm of the sample to that of the model
         signs = np.where(np.random.PCG64(0).random_raw((self.num_sampled, BLOCK)) & 1, scale, -scale)
-        self._weights = torch.from_numpy(signs.astype(np.float32)).to(device)
+        self.weights = torch.from_numpy(signs.astype(np.float32)).to(device)
 
     def pack(self, stride: int) -> bytes:
         """Returns the sample as an argument of a CPU kernel. With a stride of 0 the sample is empty."""
-        return SAMPLE.pack(self._weights.data_ptr(), stride, SKETCH_SIZE // BLOCK)
+        return SAMPLE.pack(self.weights.data_ptr(), stride, SKETCH_SIZE // BLOCK)
 
     def __call__(self, sample: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the model's norm and its sketch [SKETCH_SIZE], from the sampled blocks, [num_sampled, BLOCK]."""
-        signed = (sample * self._weights).clamp_(-MAX_SKETCHED, MAX_SKETCHED).view(-1)
+        signed = (sample * self.weights).clamp_(-MAX_SKETCHED, MAX_SKETCHED).view(-1)
         padded = torch.constant_pad_nd(signed, (0, -signed.numel() % SKETCH_SIZE))
         return torch.linalg.vector_norm(signed), padded.view(-1, SKETCH_SIZE).sum(dim=0)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.schedule import num_lasting_groups, padded_grid_size
 
+_MAX_CHOSEN_BITS = 8  # of the usual rounds with compression=auto
+_EXTRA_BITS = 1.5  # for each parameter: the scales, the second moments and the running statistics
+
 
 def count_references(gossip: GossipConfig, num_peers: int) -> int:
     """Returns how many references a peer keeps that move with each round: one for each lasting group."""
@@ -28,6 +31,17 @@ def workspace_bytes(state_bytes: float) -> int:
     return min(640 * 2**20, int(7 * state_bytes))
 
 
+def message_room_bytes(gossip: GossipConfig, state_bytes: float) -> int:
+    """Returns the room that a GPU's kernels keep for a message, and again for its answer.
+
+    A large model's is for its usual rounds. Torch takes the rare larger ones, such as those that build a reference.
+    """
+    is_chosen = gossip.compression == "auto" and (gossip.is_quantized or gossip.averages_gradients)
+    bits = min(_MAX_CHOSEN_BITS, gossip.bits) if is_chosen else gossip.bits
+    usual_bytes = state_bytes * (bits + _EXTRA_BITS) / 32
+    return int(max(usual_bytes, min(2 * state_bytes + 2**16, 2**26)))
+
+
 def low_rank_memory_bytes(state_bytes: float) -> int:
     """Returns what low rank keeps on a device at an automatic rank: the bases, and indices that pack small tensors."""
     return int(state_bytes / 2 + 2 * min(state_bytes, 2**27))
@@ -41,7 +55,8 @@ def gain_memory_bytes(gossip: GossipConfig, state_bytes: float, *, has_adam: boo
 def device_memory_bytes(gossip: GossipConfig, shard_bytes: float, *, num_peers: int, has_adam: bool = False) -> int:
     """Returns the most that rounds add to the peak of training on an accelerator that holds this much of the state."""
     passing_bytes = max(workspace_bytes(shard_bytes), gain_memory_bytes(gossip, shard_bytes, has_adam=has_adam))
-    return codec_memory_bytes(gossip, shard_bytes, num_peers=num_peers) + passing_bytes
+    lasting_bytes = codec_memory_bytes(gossip, shard_bytes, num_peers=num_peers)
+    return lasting_bytes + 2 * message_room_bytes(gossip, shard_bytes) + passing_bytes
 
 
 def host_memory_bytes(

@@ -23,6 +23,8 @@ from ray_gossip.state.tensors.host_link import DeviceLink, HostLink
 from ray_gossip.state.tensors.tensor_memory import local_tensor
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.codec.device_rounds import DeviceRounds
+from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.layouts import add_answer
 from ray_gossip.swarm.codec.planning import COMMON, RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -65,8 +67,7 @@ class RankExchange(Exchange):
     """Connects one rank's codec with its state and with the shared memory."""
 
     def __init__(self, gossip: GossipConfig, codec: Codec, memory: SharedBuffers, notifier: Notifier) -> None:
-        super().__init__(memory, notifier)
-        self._gossip = gossip
+        super().__init__(gossip, memory, notifier)
         self._codec = codec
         self._sharded: ShardedState | None = None
         self._swarm_size = 1  # for which the device needs room
@@ -183,10 +184,10 @@ class RankExchange(Exchange):
             self._state.keep_copies_on_host(False)
         self._device = None
 
-    def _require_memory(self, device: torch.device) -> None:
+    def _require_memory(self, device: torch.device, *, extra_bytes: int = 0) -> None:
         shard_bytes = 4 * self._codec.rows.shard.size
         lasting_bytes, passing_bytes = self._state.copy_memory_bytes()
-        lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=self._swarm_size)
+        lasting_bytes += extra_bytes + codec_memory_bytes(self._gossip, shard_bytes, num_peers=self._swarm_size)
         passing_bytes += workspace_bytes(shard_bytes)
         self.memory_check.require(
             device, lasting_bytes=lasting_bytes, passing_bytes=passing_bytes, step_bytes=self._gain_bytes()
@@ -199,6 +200,11 @@ class RankExchange(Exchange):
 
     def _move_codec(self) -> None:
         self._state.keep_copies_on_host(self._link.device.type != self._state.device.type)
+        if isinstance(self._codec, FusedCodec):
+            self._codec.device_rounds = None  # a device may have no room for both
+            is_covered = self._sharded is None and self._gossip.outer == "none" and not self._codec.rows.has_masks
+            if is_covered and (kernels := self._load_kernels(self._codec.layout)) is not None:
+                self._codec.device_rounds = DeviceRounds(kernels)
         self._codec.move_to(self._link)
 
 

@@ -23,8 +23,7 @@ class GradientExchange(Exchange):
     """Only rank 0 has one. Until an optimizer has allocated its state, rounds compute on the CPU."""
 
     def __init__(self, gossip: GossipConfig, network: NetworkClient, state: TrainingState) -> None:
-        super().__init__(network.memory, Notifier(network.notices.append))
-        self._gossip = gossip
+        super().__init__(gossip, network.memory, Notifier(network.notices.append))
         self._state = state
         self.layout = BlockLayout.from_shape(network.shape)
         self.codec = GradientCodec(state.gradients, self.layout)
@@ -50,13 +49,13 @@ class GradientExchange(Exchange):
             self.codec.decode(agreed, self._memory.answer)
         return self._state.gradients.kinds_in(self.layout.message(self._memory.answer, agreed).others)
 
-    def _require_memory(self, device: torch.device) -> None:
+    def _require_memory(self, device: torch.device, *, extra_bytes: int = 0) -> None:
         num_bytes = 4 * self.layout.num_parameters
         self.memory_check.require(
             device,
-            lasting_bytes=codec_memory_bytes(self._gossip, num_bytes, num_peers=1),
+            lasting_bytes=extra_bytes + codec_memory_bytes(self._gossip, num_bytes, num_peers=1),
             passing_bytes=self._state.copy_memory_bytes()[1] + workspace_bytes(num_bytes),
         )
 
     def _move_codec(self) -> None:
-        self.codec.move_to(self._link)
+        self.codec.move_to(self._link, self._load_kernels(self.layout))

@@ -9,11 +9,16 @@ from collections.abc import Callable
 
 import torch
 
+from ray_gossip.config import GossipConfig
 from ray_gossip.errors import error_message_as_one_line
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
 from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.codec.device_kernels import DeviceKernels
+from ray_gossip.swarm.codec.kernel_check import load_kernels
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.round_memory import message_room_bytes
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
 
 _RECHECK_ROUNDS = 16  # until a device that had no room for rounds is checked again; later pauses about double
@@ -25,7 +30,8 @@ class Exchange(ABC):
 
     _state: TrainingState
 
-    def __init__(self, memory: SharedBuffers, notifier: Notifier) -> None:
+    def __init__(self, gossip: GossipConfig, memory: SharedBuffers, notifier: Notifier) -> None:
+        self._gossip = gossip
         self._memory = self._link_memory = memory  # a `DeviceLink` gets a mapping of its own
         self._notifier = notifier
         self._link = HostLink()
@@ -36,8 +42,8 @@ class Exchange(ABC):
         self._recheck_at: int | None = None  # the round in which to try the device again, if it was refused
 
     @abstractmethod
-    def _require_memory(self, device: torch.device) -> None:
-        """Raises HostLinkError unless the device has room for rounds."""
+    def _require_memory(self, device: torch.device, *, extra_bytes: int = 0) -> None:
+        """Raises HostLinkError unless the device has room for rounds, and for `extra_bytes` at all times."""
 
     @abstractmethod
     def _move_codec(self) -> None:
@@ -91,6 +97,21 @@ class Exchange(ABC):
                 return str(error)
         return ""
 
+    def _load_kernels(self, layout: BlockLayout) -> DeviceKernels | None:
+        """Returns the kernels of a GPU, if it can run them. Call it before the codec takes its memory there."""
+        device = self._link.device
+        if device.type != "cuda":
+            return None
+
+        num_bytes = min(layout.max_message_bytes(32), message_room_bytes(self._gossip, 4 * layout.size))
+        try:
+            self._require_memory(device, extra_bytes=2 * num_bytes)
+            return load_kernels(layout, self._link, num_bytes, has_gradients=self._gossip.averages_gradients)
+        except HostLinkError as error:
+            text = f"its rounds use torch instead of the faster Triton kernels: {error}"
+            self._notifier.say_once("no_kernels", text, about=device)
+            return None
+
     def _fall_back(self, link: DeviceLink, error: RuntimeError) -> None:
         traceback.clear_frames(error.__traceback__)  # they hold the round's tensors
         link.wait_for_queued_work()  # or a late copy could overwrite the next message. It raises if CUDA is broken
@@ -111,6 +132,7 @@ class Exchange(ABC):
         return DeviceLink(device, own.whole, trial=own.trial.chunk(self._ranks.size)[self._ranks.rank])
 
     def _use_link(self, link: HostLink) -> None:
+        self._link.follow_download()  # before the codec frees the message
         self._link = link
         if not isinstance(link, DeviceLink):  # the other mapping may be pinned in part
             self._link_memory = self._memory

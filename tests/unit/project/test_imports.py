@@ -57,6 +57,7 @@ HOMES = {
     "wandb": {"telemetry"},
     "torchvision": {"data", "models"},
     "timm": {"models"},
+    "triton": {"swarm/codec"},
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
     "lightning": {"integrations"},
     "transformers": {"integrations"},

@@ -34,7 +34,7 @@ from ray_gossip.mixing.bit_budget import LOW_RANK_BITS
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.swarm.codec.layouts.tile_batches import Batch, Chunk, ChunkSide, TileBatches
 from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout, SentMessage
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, largest_magnitude, quantize
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, quantize
 from ray_gossip.swarm.codec.rank_rows import RankRows
 from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.codec.tiles import TileLayout
@@ -334,7 +334,7 @@ def _divide_coarsely(dividend: Tensor, divisor: Tensor | float) -> Tensor:
 
 def _round_columns(rows: Tensor) -> Tensor:
     """Rounds [rows, rank, BLOCK] to small multiples of one power of two along the rank."""
-    largest = largest_magnitude(rows, dim=1)[:, None]
+    largest = rows.abs().amax(dim=1, keepdim=True)
     powers_of_two = largest.view(torch.int32).bitwise_and_(_EXPONENT_BITS).view(torch.float32)
     powers_of_two.clamp_(_SMALLEST_UNIT * _LEVELS / 4, 1 / _SMALLEST_UNIT)
 
