@@ -1,7 +1,7 @@
 """Measures what a round of four bits costs a peer on a GPU, with the Triton kernels and with torch.
 
 A lone peer applies a mean and encodes its next message after each step, through the real exchange and codec. Matrix
-products stand in for the step, so that the host runs ahead of the GPU, as it does in training. Every round has a sketch.
+products stand in for the step, so that the host runs ahead of the GPU, as in training. Every round has a sketch.
 The table gives the median milliseconds in the training stream and in the host's thread, without the all-reduce.
 
 Target: with the kernels, a round of GPT-2 takes the training stream at most 1.5 ms on an H200.

@@ -80,6 +80,9 @@ class DeviceModule(types.ModuleType):
     def current_stream(self, device=None):
         return thread_state.stream
 
+    def set_stream(self, stream):
+        thread_state.stream = stream
+
     @contextlib.contextmanager
     def stream(self, stream):
         before = thread_state.stream

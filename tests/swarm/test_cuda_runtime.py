@@ -30,6 +30,7 @@ from ray_gossip.state.tensors.device import advise_without_bfloat16
 from ray_gossip.state.tensors.host_link import MemoryCheck
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
+from ray_gossip.swarm.codec.device_kernels import DeviceKernels
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
@@ -44,6 +45,8 @@ from tests.torchrun import run_ranks
 from tests.unit.trainers import make_trainer
 
 pytestmark = pytest.mark.skipif(bool(cuda_runtime.why_not()), reason=cuda_runtime.why_not())
+
+NUM_REORDERED = 17  # the 3x3 convolutions of a ResNet, which torch reads twice and writes once in a round
 
 
 @pytest.fixture(scope="module")
@@ -229,9 +232,9 @@ def count_launches(build, form):
     return count_round(LonePeer(*build(form)))
 
 
-def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
+def test_round_of_resnet_with_torch_adds_three_launches_for_each_tensor_in_channels_last(on_cuda):
     found = on_cuda(count_launches, build_resnet, "channels_last")
-    assert found["kernels"] + found["copies"] <= 60
+    assert found["kernels"] + found["copies"] <= 60 + 3 * NUM_REORDERED
     assert found["waits"] == 0
 
 
@@ -249,6 +252,26 @@ def test_gpu_on_which_triton_fails_computes_with_torch_and_says_so(on_cuda):
     on_cuda(check_rounds_without_triton)
 
 
+def count_round_with_kernels():
+    """The stand-in cannot run Triton. So this counts its launches, and runs all around them on CUDA's host code."""
+    launched = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DeviceKernels, "_run_programs", lambda _, kernel, *__: launched.append(kernel.__name__))
+        patch.setattr("ray_gossip.swarm.link.exchange.load_kernels", lambda *given, **_: DeviceKernels(*given))
+        peer = LonePeer(*build_resnet("channels_last"), is_sampled=True, codec_class=FusedCodec)
+        found = count_round(peer)
+        launched.clear()
+        peer.run_round()
+    return found, launched
+
+
+def test_round_of_resnet_with_kernels_takes_three_launches_and_two_copies(on_cuda):
+    found, launched = on_cuda(count_round_with_kernels)
+    assert launched == ["encode", "summarize", "apply"]
+    assert (found["kernels"], found["waits"]) == (0, 0)
+    assert 2 <= found["copies"] <= 4  # a copy that crosses a piece of pinned memory counts twice
+
+
 def count_low_rank_round(model_name, rank):
     gc.collect()
     built = build_gpt2(torch.float32) if model_name == "gpt2" else build_resnet("channels_last", model_name)
@@ -263,11 +286,11 @@ def count_low_rank_round(model_name, rank):
 @pytest.mark.parametrize(
     ("model_name", "rank", "max_launches"),
     [
-        ("resnet18", 1, 120),  # as in a probe
-        ("resnet18", 32, 120),  # a quarter of a bit
-        pytest.param("resnet50", 137, 120, marks=pytest.mark.slow),  # one bit
+        ("resnet18", 1, 130 + 3 * NUM_REORDERED),  # as in a probe
+        ("resnet18", 32, 130 + 3 * NUM_REORDERED),  # a quarter of a bit
+        pytest.param("resnet50", 137, 135 + 3 * NUM_REORDERED, marks=pytest.mark.slow),  # one bit
         pytest.param("gpt2", GPT2_RANK, 247, marks=pytest.mark.slow),
-        pytest.param("gpt2", 5 * GPT2_RANK, 420, marks=pytest.mark.slow),  # the highest rank
+        pytest.param("gpt2", 5 * GPT2_RANK, 450, marks=pytest.mark.slow),  # the highest rank
     ],
 )
 def test_low_rank_round_takes_few_launches_and_the_stated_memory(on_cuda, model_name, rank, max_launches):

@@ -93,7 +93,7 @@ class HostLink:
         return lambda: None
 
     def as_current_device(self) -> contextlib.AbstractContextManager[object]:
-        """Returns a context in which Triton launches its kernels on the link's device."""
+        """Returns the context for Triton's launches and for the next three methods. It selects the link's device."""
         return contextlib.nullcontext()
 
     def copy_private(self, source: Tensor) -> Tensor:
@@ -169,12 +169,10 @@ class DeviceLink(HostLink):
         return source.pin_memory().to(self.device, non_blocking=True)
 
     def download(self, source: Tensor, target: Tensor) -> None:
-        side = self._get_side_stream()
-        side.wait_stream(self._module.current_stream(self.device))
+        side, current = self._get_side_stream(), self._module.current_stream(self.device)
+        side.wait_stream(current)
         pieces = [*self._split(target)]
-        with self._module.stream(side):
-            for piece, part in zip(pieces, _split_like(source, pieces), strict=True):
-                piece.copy_(part, non_blocking=self.is_pinned)
+        self._copy_on_side_stream(pieces, _split_like(source, pieces), current=current)
         self._downloaded = self._record_event(side)
 
     def upload(self, source: Tensor, target: Tensor) -> None:
@@ -182,9 +180,7 @@ class DeviceLink(HostLink):
         if self._downloaded is None:  # otherwise the side stream already follows all that has read the previous upload
             side.wait_stream(current)
         pieces = [*self._split(source)]
-        with self._module.stream(side):
-            for part, piece in zip(_split_like(target, pieces), pieces, strict=True):
-                part.copy_(piece, non_blocking=self.is_pinned)
+        self._copy_on_side_stream(_split_like(target, pieces), pieces, current=current)
         current.wait_stream(side)
         self._downloaded = None
 
@@ -215,6 +211,14 @@ class DeviceLink(HostLink):
         if self._side_stream is None:
             self._side_stream = self._module.Stream(self.device)
         return self._side_stream
+
+    def _copy_on_side_stream(self, targets: Sequence[Tensor], sources: Sequence[Tensor], *, current: Any) -> None:
+        try:
+            self._module.set_stream(self._side_stream)  # torch's context for this takes longer than the copy's launch
+            for target, source in zip(targets, sources, strict=True):
+                target.copy_(source, non_blocking=self.is_pinned)
+        finally:
+            self._module.set_stream(current)
 
     def _record_event(self, stream: Any) -> Any:
         event = self._module.Event(**({"blocking": True} if self.device.type == "cuda" else {}))  # it does not spin

@@ -64,9 +64,8 @@ class DeviceKernels:
         )
 
         num_values = sketch.num_sampled * BLOCK if format.is_sampled else 0
-        self._kernels.summarize[(1,)](
-            self.sent.data_ptr(), sample, sketch.weights.data_ptr(), num_values, has_diverged, **self._kernels.OPTIONS
-        )
+        summary, weights = self.sent.data_ptr(), sketch.weights.data_ptr()
+        self._run_programs(self._kernels.summarize, 1, summary, sample, weights, num_values, has_diverged)
 
     def apply(
         self, state: Table, reference: Tensor | None, own: MessageFormat, agreed: MessageFormat, alpha: float
@@ -101,7 +100,10 @@ class DeviceKernels:
         self._launch(self._kernels.decode_gradients, gradients, self.answer.data_ptr() + self.blocks_offset, bits)
 
     def _launch(self, kernel: Any, table: Table, *arguments: float) -> None:
-        kernel[(table.num_tiles,)](table.rows.data_ptr(), table.num_pieces, *arguments, **self._kernels.OPTIONS)
+        self._run_programs(kernel, table.num_tiles, table.rows.data_ptr(), table.num_pieces, *arguments)
+
+    def _run_programs(self, kernel: Any, num_programs: int, *arguments: float) -> None:
+        kernel[(num_programs,)](*arguments, **self._kernels.OPTIONS)
 
     def _locate_fragment(self, message: Tensor, format: MessageFormat) -> tuple[int, ...]:
         others, blocks = message.data_ptr() + self._others_offset, message.data_ptr() + self.blocks_offset

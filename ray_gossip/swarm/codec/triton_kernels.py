@@ -1,7 +1,7 @@
 """The arithmetic of a round as Triton kernels, each of which passes once over all tensors, wherever they lie.
 
-The torch code in `quantization.py`, `codec.py` and `flat_tensors.py` defines and explains what they compute. They decode
-the same bits, and move a reference to the same bits. They may round a value at a threshold to the other level.
+The torch code in `quantization.py`, `codec.py` and `flat_tensors.py` defines and explains what they compute. They
+decode the same bits, and move a reference to the same bits. They may round a value at a threshold to the other level.
 
 A *table* has a row for each `Piece` of a tensor, and a program works on one *tile* of a piece. Bit widths, dtypes and
 memory formats are branches that a whole program takes, so each kernel is compiled once, and not again when a group

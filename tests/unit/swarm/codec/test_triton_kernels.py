@@ -30,7 +30,7 @@ from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.gradient_codec import GradientCodec
 from ray_gossip.swarm.codec.kernel_check import load_kernels
 from ray_gossip.swarm.codec.planning import RoundConditions
-from ray_gossip.swarm.codec.quantization import BlockLayout, dequantize_gradients
+from ray_gossip.swarm.codec.quantization import BlockLayout, BlockSketch, dequantize_gradients
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
@@ -64,7 +64,7 @@ def run_check(check, *arguments):
 
 def make_model(dtype):
     """Its tensors end within a block and within a tile. One is not aligned, and two are stored with channels last."""
-    model = nn.Sequential(nn.Conv2d(13, 11, (3, 5)), nn.BatchNorm2d(11), nn.Conv3d(2, 3, 2), nn.Linear(75, 81))
+    model = nn.Sequential(nn.Conv2d(7, 11, (3, 5)), nn.BatchNorm2d(11), nn.Conv3d(2, 3, 2), nn.Linear(75, 17))
     model.register_parameter("scalar", nn.Parameter(torch.randn(())))
     model.register_parameter("shifted", nn.Parameter(torch.randn(1100)))
     model[1].running_mean.normal_()
@@ -201,6 +201,15 @@ def check_round_without_reference():
     compare_round(fused, plain, whole, whole._replace(first_stripe=1, num_stripes=1))
 
 
+def check_sketch_of_a_sample_of_the_blocks():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(BlockSketch.__init__.__kwdefaults__, "max_blocks", 20)  # as if the model were large
+        fused, plain = make_pair(torch.float32)
+    assert plain.codec.rows.sketch.stride > 1
+    format = plain.layout.whole_format(4)
+    torch.testing.assert_close(fused.encode(format).summary, plain.encode(format).summary, rtol=1e-4, atol=1e-3)
+
+
 def check_relative_answer():
     fused, plain = make_pair(torch.float32)
     format = plain.layout.whole_format(8, "common")
@@ -248,6 +257,7 @@ def check_summary_is_finite_exactly_if_state_is():
     "check",
     [
         check_round_without_reference,
+        check_sketch_of_a_sample_of_the_blocks,
         check_relative_answer,
         check_amsgrad_takes_torch_for_second_moments,
         check_steps_that_the_device_counts,
