@@ -311,7 +311,13 @@ def _gpu_bytes(gossip: GossipConfig, conditions: Conditions, *, is_low_rank: boo
     if not conditions.has_gpu:
         return 0
     shard_bytes = conditions.state_bytes / conditions.num_shards
-    num_bytes = device_memory_bytes(gossip, shard_bytes, num_peers=conditions.num_peers, has_adam=conditions.has_adam)
+    num_bytes = device_memory_bytes(
+        gossip,
+        shard_bytes,
+        num_peers=conditions.num_peers,
+        has_adam=conditions.has_adam,
+        is_sharded=conditions.num_shards > 1,
+    )
     return num_bytes + (low_rank_memory_bytes(shard_bytes) if is_low_rank else 0)
 
 

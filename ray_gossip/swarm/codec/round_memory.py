@@ -52,11 +52,15 @@ def gain_memory_bytes(gossip: GossipConfig, state_bytes: float, *, has_adam: boo
     return int(state_bytes) if has_adam and gossip.has_gain else 0
 
 
-def device_memory_bytes(gossip: GossipConfig, shard_bytes: float, *, num_peers: int, has_adam: bool = False) -> int:
+def device_memory_bytes(
+    gossip: GossipConfig, shard_bytes: float, *, num_peers: int, has_adam: bool = False, is_sharded: bool = False
+) -> int:
     """Returns the most that rounds add to the peak of training on an accelerator that holds this much of the state."""
     passing_bytes = max(workspace_bytes(shard_bytes), gain_memory_bytes(gossip, shard_bytes, has_adam=has_adam))
     lasting_bytes = codec_memory_bytes(gossip, shard_bytes, num_peers=num_peers)
-    return lasting_bytes + 2 * message_room_bytes(gossip, shard_bytes) + passing_bytes
+    if not is_sharded and gossip.outer == "none":  # the kernels cover neither
+        lasting_bytes += 2 * message_room_bytes(gossip, shard_bytes)
+    return lasting_bytes + passing_bytes
 
 
 def host_memory_bytes(
