@@ -568,7 +568,7 @@ def on_ray(size: Size, device: torch.device, overrides: Sequence[str], failures:
     is_generated = not overrides and (size == TINY or missing is not None)
     if is_generated:
         why = "--tiny is set" if size == TINY else f"there is no {missing}"
-        print(f"\nSKIPPED: the accuracy on CIFAR-10, because {why}. Generated images stand in, which are far easier.")
+        print(f"\nSKIPPED: the check of the accuracy against DDP's, because {why}. The runs use generated images.")
         print("Run `ray-gossip data prepare configs/cifar10.yaml data.download=true`, or give overrides of data.*")
         common += ["data.name=null", "data.root=null", "data.factory=support.generated_images:generate"]
         common.append(f"data.args={{num_train: {1280 * num_peers}, num_test: 200}}")
@@ -584,7 +584,7 @@ def on_ray(size: Size, device: torch.device, overrides: Sequence[str], failures:
     print_table(f"configs/cifar10.yaml{' on generated images' if is_generated else ''}", ["", *columns], rows)
 
     own, of_ddp = found["gossip"], found["DDP"]
-    if own["merged_accuracy"] < of_ddp["merged_accuracy"] - MAX_ACCURACY_GAP:
+    if not is_generated and own["merged_accuracy"] < of_ddp["merged_accuracy"] - MAX_ACCURACY_GAP:
         failures.append(f"the swarm has the accuracy {own['merged_accuracy']}, and DDP {of_ddp['merged_accuracy']}")
     if own["merged_accuracy"] < MIN_ACCURACY_ON_RAY or not own["rounds"]["averaged"] or own["peers_lost"]:
         failures.append(f"the run on Ray has not trained well: {own}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -72,7 +72,7 @@ def _train(trainer: Trainer) -> tuple[float, Tensor]:
         trainer.write_state(0.999 * flat)
 
     torch.manual_seed(0)
-    interruptions = [
+    interruptions: list[Callable[[], object]] = [
         trainer.evaluate,
         replace_model,
         lambda: trainer.load_state_dict(trainer.state_dict()),
