@@ -24,7 +24,7 @@ class SwarmConfig(Section):
     2 or more on a GPU cluster, because averaging needs CPU."""
     gpus_per_peer: float = Field(0.0, ge=0, le=1000)
     """Ray GPUs reserved for a peer. 0 trains on the CPU; 0.25 lets four peers share a GPU; 8 makes a machine with
-    eight GPUs one peer."""
+    eight GPUs one peer. A share is rounded up to 1/3, 1/2, 1 and so on."""
     processes_per_peer: int | None = Field(None, ge=1, le=64)
     """Processes that train a peer's model together, with DistributedDataParallel. Each takes `data.batch_size` samples
     for a step. Unset: one for each whole GPU. Set 1 for a loop that spreads its model over the GPUs by itself."""

@@ -33,7 +33,7 @@ from ray_gossip.driver.cluster import (
     may_driver_hold_resources,
 )
 from ray_gossip.driver.lease import DETACHED, find_placement_groups
-from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle
+from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle, peer_resources
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, PeerStarted
@@ -294,7 +294,7 @@ class WaitForRoom:
             self._cause = cause
             self._since = time.monotonic()
 
-        wanted = f"{format_count(swarm.num_peers, 'peer')} with {describe_bundle(peer_bundle(swarm))} per peer"
+        wanted = f"{format_count(swarm.num_peers, 'peer')} with {describe_bundle(peer_resources(swarm))} per peer"
         waited_s, limit_s = time.monotonic() - self._since, getattr(swarm, key)
         if limit_s is not None and waited_s >= limit_s:
             raise SwarmError(

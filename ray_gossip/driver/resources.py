@@ -42,12 +42,29 @@ class Gpu(NamedTuple):
     advice: str = "use fp16"  # if it has none
 
 
-def peer_bundle(config: SwarmConfig) -> dict[str, float]:
-    """Returns the resources that Ray reserves for one peer."""
+def peer_resources(config: SwarmConfig) -> dict[str, float]:
+    """Returns the resources that the config asks for one peer."""
     resources = {"CPU": config.cpus_per_peer, "GPU": config.gpus_per_peer, **config.resources_per_peer}
     if config.accelerator_type is not None:
         resources[_ACCELERATOR + config.accelerator_type] = _ACCELERATOR_SHARE
     return {resource: amount for resource, amount in resources.items() if amount > 0}
+
+
+def peer_bundle(config: SwarmConfig) -> dict[str, float]:
+    """Returns the resources that Ray reserves for one peer: a share of a device is rounded up to 1/2, 1/3 and so on.
+
+    Ray chooses a bundle's node by the sum of its free shares. So it would send three bundles of 0.6 to a node with two
+    GPUs, again and again, although only two fit: https://github.com/ray-project/ray/issues/52133
+    """
+    bundle = peer_resources(config)
+    for resource, amount in bundle.items():
+        if resource in _DEVICES and amount < 1:
+            bundle[resource] = 1 / _num_shares_per_device(amount)
+    return bundle
+
+
+def _num_shares_per_device(share: float) -> int:
+    return math.floor(1 / share + _ROUNDING)
 
 
 def local_machine_resources() -> Node:
@@ -83,7 +100,7 @@ def _num_requests_that_fit(resource: str, amount: float, available: float) -> fl
     if math.isinf(available):
         return available
     if resource in _DEVICES and amount < 1 <= available:
-        return math.floor(available) * math.floor(1 / amount + _ROUNDING)
+        return math.floor(available) * _num_shares_per_device(amount)
     return math.floor(available / amount + _ROUNDING)
 
 
@@ -94,7 +111,7 @@ def describe_bundle(per_peer: Node) -> str:
 
 def num_swarms_that_fit(config: SwarmConfig, nodes: Sequence[Node]) -> int:
     """Returns how many such swarms fit on the idle nodes at the same time."""
-    per_peer = peer_bundle(config)
+    per_peer = peer_resources(config)
     slots = [num_peers_that_fit(per_peer, node) for node in nodes]
     if config.placement != "STRICT_SPREAD":
         return int(sum(slots)) // config.num_peers
@@ -106,7 +123,7 @@ def num_swarms_that_fit(config: SwarmConfig, nodes: Sequence[Node]) -> int:
 
 def check_swarm_fits(config: SwarmConfig, nodes: Sequence[Node]) -> None:
     """Raises ResourceError unless the peers that a run needs to start fit on the idle nodes."""
-    per_peer = peer_bundle(config)
+    per_peer = peer_resources(config)
     num_peers = config.num_required_peers
     key = "swarm.num_peers" if config.min_peers is None else "swarm.min_peers"
     if config.accelerator_type is not None:

@@ -24,7 +24,7 @@ from ray.util.placement_group import PlacementGroup
 from ray_gossip.checkpoints.parting import holds_checkpoint_files
 from ray_gossip.config import Config, SwarmConfig, replace_values
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.driver.resources import peer_bundle
+from ray_gossip.driver.resources import peer_bundle, peer_resources
 from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_point
 from ray_gossip.driver.run import Run
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, RayGossipError, to_masked_printable_line
@@ -357,12 +357,13 @@ class WithinTrial:
                 then hold the resources that their swarms wait for.
         """
         group = get_current_placement_group()
-        wanted = {name: amount for name, amount in peer_bundle(swarm).items() if amount}
+        wanted = peer_bundle(swarm)
         specs = [spec for spec in group.bundle_specs if any(spec.values())] if group is not None else []
         if not specs:
             return None
         is_free = tune.get_context().get_trial_resources().head_bundle_is_empty
-        if not is_free or len(specs) != swarm.num_peers or any(spec != wanted for spec in specs):
+        do_bundles_match = all(spec in (wanted, peer_resources(swarm)) for spec in specs)
+        if not is_free or len(specs) != swarm.num_peers or not do_bundles_match:
             raise ConfigError(
                 f"this trial reserves {specs}, not a bundle for each peer: tune.with_resources(trial, "
                 f"tune.PlacementGroupFactory([{{}}, *[{wanted}] * {swarm.num_peers}]))"

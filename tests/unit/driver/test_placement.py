@@ -10,7 +10,7 @@ from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply, NodeStatus
 from ray_gossip.config import load, parse
 from ray_gossip.driver import placement
 from ray_gossip.driver.placement import Placement
-from ray_gossip.driver.resources import check_swarm_fits, local_machine_resources, num_swarms_that_fit
+from ray_gossip.driver.resources import check_swarm_fits, local_machine_resources, num_swarms_that_fit, peer_bundle
 from ray_gossip.errors import ConfigError, ResourceError, SwarmError
 
 
@@ -184,6 +184,15 @@ def test_fit_check_never_splits_peer_across_gpus_or_nodes(share, gpus_by_node, n
     check_swarm_fits(swarm(gpus_per_peer=share, num_peers=num_fit).swarm, nodes)
     assert num_swarms_that_fit(swarm(gpus_per_peer=share, num_peers=1).swarm, nodes) == num_fit
     assert "lower swarm.num_peers" in fit_error_message(swarm(gpus_per_peer=share, num_peers=num_fit + 1), *nodes)
+
+
+@pytest.mark.parametrize(
+    ("asked", "reserved"),
+    [(0.15, 1 / 6), (0.3, 1 / 3), (0.4, 0.5), (0.6, 1), (0.001, 0.001), (0.1, 0.1), (0.125, 0.125), (1, 1), (2, 2)],
+)
+def test_bundles_leave_no_rest_of_a_gpu(asked, reserved):
+    config = swarm(cpus_per_peer=0.3, gpus_per_peer=asked, resources_per_peer={"TPU": asked, "link": 0.3})
+    assert peer_bundle(config.swarm) == {"CPU": 0.3, "GPU": reserved, "TPU": reserved, "link": 0.3}
 
 
 def test_fit_error_explains_that_peer_cannot_span_gpus_or_nodes():
