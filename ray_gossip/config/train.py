@@ -67,7 +67,8 @@ class TrainConfig(Section):
     loss_spike: Annotated[float | None, Field(gt=1, le=1e9)] = None
     """Also restore a peer whose loss exceeds the median of its last 50 reports by this factor, three times in a row."""
     compile: bool = False
-    """Use torch.compile. It takes a minute, and pays off in long runs on a GPU."""
+    """Use torch.compile. It takes a minute, and pays off in long runs on a GPU. It compiles on the peer's own cores
+    (`swarm.cpus_per_peer`), unless TORCHINDUCTOR_COMPILE_THREADS is set."""
     recalibrate_samples: Count = 1000
     """Training samples, from all shards, on which the final model's BatchNorm statistics are recomputed. It keeps the
     peers' mean if that has the lower loss on as many others. 0: always keep it, and read no other shard."""

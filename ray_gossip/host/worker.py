@@ -7,11 +7,12 @@ import math
 import multiprocessing
 import os
 import pickle
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import torch
 
@@ -51,6 +52,8 @@ from ray_gossip.system.user_modules import Sources, pin_user_modules
 _POLL_S = 1.0
 _FOLLOWER_POLL_S = 0.2  # in a peer of several processes, whose loop may wait for a dead one
 _FOLLOWER_EXIT_S = 1.0  # a collective fails a moment before the exit of the process that caused it can be seen
+_COMPILE_WORKERS = "TORCHINDUCTOR_COMPILE_THREADS"
+_MAX_COMPILE_WORKERS = 32  # torch's own limit
 
 
 @dataclass(frozen=True)
@@ -73,6 +76,7 @@ class WorkerSpec:
     sources: Sources | None = None
 
     def build_loop(self) -> BuiltinLoop | UserLoop:
+        _limit_compile_workers()
         if self.sources is not None:
             pin_user_modules(self.sources)
         pickled = self.pickled_factories
@@ -436,6 +440,28 @@ def follower_main() -> None:
         loop.set_up_for_session(session)
         with contextlib.suppress(StopRequested):
             _run_in_session(loop, session)
+
+
+def _limit_compile_workers() -> None:
+    """Gives `torch.compile` one worker for each thread of this rank, unless the user has chosen their number.
+
+    By default, each peer would start one for each core of the machine, and each of them imports torch.
+    """
+    if _COMPILE_WORKERS in os.environ:
+        return
+
+    num_workers = min(torch.get_num_threads(), _MAX_COMPILE_WORKERS)
+    os.environ[_COMPILE_WORKERS] = str(num_workers)
+
+    # The compiler reads the variable at import, and a fork server may have imported it already.
+    compiler_config: Any = sys.modules.get("torch._inductor.config")
+    if compiler_config is None:
+        return
+    setting: Any = getattr(compiler_config, "_config", {}).get("compile_threads")
+    if hasattr(setting, "default"):  # an assignment would then hold only in this thread, not in that of the loop
+        setting.default = num_workers
+    else:
+        compiler_config.compile_threads = num_workers
 
 
 def _run_in_session(loop: BuiltinLoop | UserLoop, session: Session) -> None:

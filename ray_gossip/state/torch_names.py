@@ -18,7 +18,7 @@ _TESTED_WITH = "torch==2.14.*"
 
 _ALWAYS = (
     *("_foreach_add_", "_foreach_copy_", "_foreach_lerp_", "_foreach_mul", "_foreach_mul_", "_foreach_norm"),
-    *("_foreach_sub_", "autograd._profiler_enabled", "utils.data._utils.worker._worker_info"),
+    *("_foreach_sub_", "autograd.profiler._is_profiler_enabled", "utils.data._utils.worker._worker_info"),
 )
 _OF_MODULE = (
     *("_parameters", "_buffers", "_modules", "_non_persistent_buffers_set"),

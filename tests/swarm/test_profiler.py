@@ -3,8 +3,10 @@
 import pytest
 import torch
 from torch import distributed, nn
+from torch._C._profiler import _ExperimentalConfig
 
 import ray_gossip
+from ray_gossip.state.tensors.device import profiled
 from tests.swarm.torch_jobs import run_job
 
 
@@ -26,3 +28,12 @@ def find_ranges(rank):
 @pytest.mark.thorough
 def test_profiler_shows_the_phases_of_a_round():
     assert None not in run_job(find_ranges)
+
+
+def test_profiler_of_all_threads_shows_a_phase():
+    with torch.profiler.profile(
+        activities=[torch.profiler.ProfilerActivity.CPU],
+        experimental_config=_ExperimentalConfig(profile_all_threads=True),
+    ) as profile:
+        profiled("encode")(torch.ones)(1)
+    assert "ray_gossip::encode" in {each.name for each in profile.events()}

@@ -127,7 +127,8 @@ def profiled(phase: str) -> Callable[[_Function], _Function]:
     def decorate(function: _Function) -> _Function:
         @functools.wraps(function)
         def call(*arguments: Any, **options: Any) -> Any:
-            if not torch.autograd._profiler_enabled():  # type: ignore[attr-defined]
+            # torch.autograd._profiler_enabled() would miss a profiler of all threads.
+            if not torch.autograd.profiler._is_profiler_enabled:
                 return function(*arguments, **options)
             with torch.profiler.record_function(f"ray_gossip::{phase}"):
                 return function(*arguments, **options)
