@@ -97,7 +97,7 @@ ifeq ($(WHICH),slow)
 unit swarm: DEFAULT_WORKERS = 4
 endif
 
-versions: oldest newest ## install the wheel with the oldest and the newest releases that pyproject.toml admits, and train
+versions: oldest newest ## install the wheel with the oldest and the newest releases that pyproject.toml admits, train, and submit a job
 
 # Each installs 6 GB into a temporary folder. They take only wheels, because old releases may not build for this Python.
 # Three small packages publish no wheels, so they are built from source.
@@ -113,9 +113,11 @@ oldest newest: | $(UV)
 		--only-binary :all: $(addprefix --no-binary ,prefetch-generator python-baseconv varint) \
 		--requirement pyproject.toml "$$folder"/*.whl; \
 	$(UV) pip tree --python "$$folder/env" --package ray-gossip --depth 1; \
-	cd "$$folder"; export HOME="$$folder" TMPDIR="$$folder"; \
-	env/bin/ray-gossip train swarm.num_peers=2 train.local_steps=300 --run-dir run; \
-	env/bin/python -c 'import json; found = json.load(open("run/summary.json"))["merged_accuracy"]; assert found > 0.95, found'
+	mkdir "$$folder/job"; cp -r jobs configs "$$folder/job"; \
+	cd "$$folder"; export HOME="$$folder" TMPDIR="$$folder" PATH="$$folder/env/bin:$$PATH"; unset PYTHONPATH; \
+	ray-gossip train swarm.num_peers=2 train.local_steps=300 --run-dir local; \
+	(cd job && sh "$(CURDIR)/tests/submit_job.sh" --run-dir "$$folder/submitted"); \
+	for run in local submitted; do python -c '$(CHECK_ACCURACY)' "$$run/summary.json"; done
 
 audit: setup ## check the pinned packages for known vulnerabilities, if the package index lists them
 	@if $(BIN)/python -c '$(CHECK_INDEX)' 2>/dev/null; then \
@@ -165,6 +167,8 @@ $(TRACKERS): $(READY)
 	|| { rm -rf .uv && $(PYTHON) -m pip install --quiet --target .uv uv; } >>.uv.log 2>&1 \
 	|| { cat .uv.log >&2; rm -rf .uv .uv.log; echo "could not install uv: install it yourself, or python3-venv" >&2; exit 1; }
 	@rm -f .uv.log
+
+CHECK_ACCURACY = import json, sys; found = json.load(open(sys.argv[1]))["merged_accuracy"]; assert found > 0.95, found
 
 # pip-audit reports success if the index lacks PyPI's JSON API, so `audit` checks for that API first.
 CHECK_INDEX = from urllib.request import urlopen; urlopen("https://pypi.org/pypi/pip/24.0/json", timeout=20)

@@ -382,13 +382,12 @@ def _describe_client_error(error: Exception, if_lost: str) -> str:
     """Returns the cause and the fix. Many answers come from a proxy, and Ray takes them for the dashboard's."""
     text = str(error)
     if isinstance(error, RayError):
+        if type(error).__name__ == "AuthenticationError":  # older versions lack the class
+            # The fix depends on the version of Ray, so its own advice is the right one. It may quote a proxy's page.
+            advice = " ".join(re.sub(r"<html>.*</html>", "", text, flags=re.DOTALL).split())
+            return f"{advice} (For the login of a proxy, set RAY_JOB_HEADERS.)"
         reason = first_line(error).split(". ")[0].rstrip(".")
-        if type(error).__name__ != "AuthenticationError":  # older versions lack the class
-            return f"{reason}; {_CHECK_ADDRESS}"
-        return (
-            f"the cluster requires a token: {reason.removesuffix(': <html>')}; set RAY_AUTH_MODE=token and "
-            "RAY_AUTH_TOKEN, or the headers for its proxy in RAY_JOB_HEADERS"
-        )
+        return f"{reason}; {_CHECK_ADDRESS}"
 
     if "CERTIFICATE_VERIFY_FAILED" in f"{text} {error.__context__}":
         return "its certificate is not trusted; set REQUESTS_CA_BUNDLE to the file of its authority"

@@ -29,7 +29,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.checkpoints.manifest import Manifest, describe_checkpoint_damage
 from ray_gossip.driver.resources import Node, local_machine_resources
-from ray_gossip.errors import UserError, first_line
+from ray_gossip.errors import UserError, error_message_as_one_line, first_line
 from ray_gossip.system.environment import RAY, temporary_default_env_vars
 from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.forking import launcher
@@ -389,11 +389,11 @@ def _connect(address: str) -> None:
             ray.init(address=address, logging_level="ERROR", log_to_driver=False, runtime_env=_job_runtime_env())
     except ray.exceptions.RayError as error:
         reason = first_line(error).split(". ")[0].rstrip(".")
-        if "token" in reason.lower():
-            fix = "set RAY_AUTH_TOKEN, or RAY_AUTH_TOKEN_PATH to the file that holds the cluster's token"
+        if "token" in reason.lower():  # the fix depends on the version of Ray, so its own advice is the right one
+            problem = error_message_as_one_line(error)
         else:
-            fix = "use the port that `ray start --head` prints, 6379 by default, not the dashboard's"
-        raise UserError(f"cannot connect to the Ray cluster at {address}: {reason}; {fix}") from error
+            problem = f"{reason}; use the port that `ray start --head` prints, 6379 by default, not the dashboard's"
+        raise UserError(f"cannot connect to the Ray cluster at {address}: {problem}") from error
     except (OSError, RuntimeError, ValueError) as error:
         raise UserError(f"cannot connect to the Ray cluster at {address}: {first_line(error)}") from error
 

@@ -325,7 +325,8 @@ def test_submit_with_wrong_token_prints_one_line_error(head: Head) -> None:
     done = head.our_submit("--run-dir=/x", RAY_AUTH_TOKEN="0" * 64)
     assert (done.returncode, done.stdout) == (2, ""), done
     (line,) = done.stderr.splitlines()
-    assert line.startswith(f"ray-gossip: cannot submit to {head.dashboard}: the cluster requires a token: ")
+    assert line.startswith(f"ray-gossip: cannot submit to {head.dashboard}: Authentication failed: ")
+    assert "ray get-auth-token" in line  # Ray's own advice
 
 
 @pytest.mark.slow
@@ -348,4 +349,4 @@ def test_train_with_missing_or_wrong_token_prints_one_line_error(
     assert (done.returncode, done.stdout) == (2, ""), done
     (line,) = done.stderr.splitlines()
     assert line.startswith(f"ray-gossip: cannot connect to the Ray cluster at {head.address}: ")
-    assert "token" in line
+    assert "ray get-auth-token" in line  # Ray's own advice

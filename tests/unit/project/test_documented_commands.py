@@ -10,6 +10,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from ray.scripts.scripts import get_auth_token
 from ray.scripts.scripts import start as ray_start
 
 from ray_gossip import config
@@ -60,7 +61,9 @@ def test_documented_command_is_valid(command: Command, folder: Path) -> None:
         case ["pip", "install", *_, last]:  # see `tests/unit/cli/test_laptops.py`
             assert last == "."
         case ["export", variable]:
-            assert variable.startswith("RAY_API_SERVER_ADDRESS=")
+            assert variable.startswith("RAY_API_SERVER_ADDRESS=") or variable == "RAY_AUTH_MODE=token"
+        case ["ray", "get-auth-token", option, *_]:
+            assert option in {name for parameter in get_auth_token.params for name in parameter.opts}
         case ["ray", "job", "stop", *options]:
             assert len(options) == 3
         case ["ray", "job", "submit", *_, "python", "-m", module, _]:
