@@ -24,6 +24,7 @@ def prepare(config: DataConfig, *, stream: TextIO) -> int:
         for line in lines:
             print(to_masked_printable_line(line), file=stream, flush=True)
 
+    data.download_if_missing(config, show=lambda line: show([line]))
     with _progress_bar() as on_progress:
         dataset = data.load(config, on_progress=on_progress)
     for line in _class_table(dataset):

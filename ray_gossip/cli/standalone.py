@@ -60,10 +60,12 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
 
     import torch  # only after the checks that need no heavy library
 
+    from ray_gossip.data import download_if_missing
     from ray_gossip.host.worker import Worker, WorkerSpec
     from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 
     torch.set_num_threads(max(1, int(config.swarm.cpus_per_peer)))  # as Ray does, since peers may share this machine
+    download_if_missing(config.data, show=lambda line: print(line, file=stream, flush=True))
     role = None if initial_peers else InitialPeer(run_id=new_run_id(), peer_index=0, has_driver=False)
     if secret is None and role is not None and not config.swarm.open:
         secret = Secret.generate()

@@ -106,13 +106,14 @@ class DataConfig(Section):
     """Processes that decode and augment images for each training process. Unset: its share of `swarm.cpus_per_peer`,
     but at least eight, and at most the machine's cores. Raise it for a slow network disk."""
     download: bool = False
-    """Download the data set into `root` if it is missing."""
+    """Download the data set into `root` if it is missing. A download has no deadline while it advances, and
+    continues where it was cut."""
     cache: Path | None = None
     """The folder for decoded Tiny ImageNet (1.4 GB), if `root` is slow or read-only. Unset: `root`. For name=folder,
     it holds shrunk images, and should be on a local disk. Unset there: $TMPDIR or /var/tmp."""
     prepare_s: Seconds = 900.0
-    """Seconds that a peer waits while another process downloads or decodes the data. `ray-gossip data prepare` does
-    that ahead of time."""
+    """Seconds that a peer waits while another process decodes the data, or while that process's download stands still.
+    `ray-gossip data prepare` does both ahead of time."""
     batch_size: Annotated[int, _CHANGEABLE] = Field(32, ge=1, le=1_000_000)
     """Samples in one batch of one peer."""
     augment: Annotated[Literal["auto", "none", "standard", "resized_crop"], _CHANGEABLE] = "auto"
@@ -191,9 +192,9 @@ class DataConfig(Section):
 
     def dataset_folder_if_missing(self) -> Path | None:
         """Returns the data set's folder if this machine has neither it nor a decoded cache, and download is off."""
-        if self.source.archive_folder is None or self.root is None or self.download:
+        if self.source.archive is None or self.root is None or self.download:
             return None
-        folder = self.root.expanduser() / self.source.archive_folder
+        folder = self.root.expanduser() / self.source.archive.folder
         decoded = (self.cache or self.root).expanduser() / f"{folder.name}.npy"
         exists = folder.is_dir() or (self.source.uses_cache and decoded.is_file())
         return None if exists else folder
@@ -201,7 +202,7 @@ class DataConfig(Section):
     @property
     def is_downloadable(self) -> bool:
         """Whether the data set is downloaded from its publisher and read from `root`."""
-        return self.source.archive_folder is not None
+        return self.source.archive is not None
 
     @field_validator("root", "cache")
     @classmethod

@@ -46,7 +46,7 @@ class SwarmConfig(Section):
     none is free. Unset: any free ports."""
     start_s: Seconds = 180.0
     """Deadline in seconds for the swarm to come up. Raise it when many peers share few cores. Peers wait longer
-    while a download of the model advances."""
+    while a download of the model or of the data advances."""
     queue_s: Seconds | None = None
     """Seconds that a run or a sweep waits while other jobs hold the resources that it needs. Unset: until they are
     free, but swarm.start_s if its own driver may hold them."""

@@ -7,7 +7,8 @@ Images that must be decoded or resized stay on the host, where the workers of `i
 
     dataset.py        `Dataset`: labelled samples in tensors
     NAME.py           each source of `config/data_sources.py`
-    node_cache.py     downloads and decodes a data set once per node
+    archives.py       downloads and unpacks a data set once per node
+    node_cache.py     decodes a data set once per node
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches
     resized_crops.py  takes random resized crops of whole batches
@@ -22,6 +23,7 @@ Nothing here touches a GPU before `Batches` is built.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from importlib import import_module
 from types import ModuleType
@@ -30,6 +32,7 @@ import torch
 
 from ray_gossip.config import DataConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable, signature_or_none
+from ray_gossip.data.archives import download_archive
 from ray_gossip.data.augment import Normaliser, augmentation
 from ray_gossip.data.batches import Batch, Batches, batches_of
 from ray_gossip.data.dataset import IGNORED, Dataset, OnProgress, Scale, count_not_finite, describe_not_finite
@@ -54,6 +57,7 @@ __all__ = [
     "count_not_finite",
     "deal",
     "describe_not_finite",
+    "download_if_missing",
     "load",
 ]
 
@@ -64,7 +68,7 @@ def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnP
     """Loads the data set that `data.name` or `data.factory` names.
 
     The splits do not depend on the seed, so that runs are comparable. Waits at most `data.prepare_s` for another
-    process of this node that is preparing the same data.
+    process of this node that is decoding the same data, and for as long as a download advances.
 
     Args:
         factory: takes precedence over the function that `data.factory` names.
@@ -77,10 +81,17 @@ def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnP
     if config.factory is not None:
         dataset = _load_from_factory(config, config.factory, factory)
     else:
+        download_if_missing(config)
         dataset = import_source(config).load(config, on_progress=on_progress)
     dataset = _with_configured_scale(dataset, config)
     dataset = _keep_images_on_host_if_needed(dataset, config) if dataset.images is None else dataset
     return dataset if config.holdout is None else _hold_out(dataset, config)
+
+
+def download_if_missing(config: DataConfig, *, show: Callable[[str], None] = lambda _: None) -> None:
+    """Downloads the data set if `data.download` allows that. `load` does it too, but shows no lines of progress."""
+    if config.download and config.is_downloadable:
+        download_archive(config, has_data=lambda: import_source(config).has_data(config), show=show)
 
 
 def import_source(config: DataConfig) -> ModuleType:

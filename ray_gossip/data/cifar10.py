@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+import os
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +13,7 @@ from torchvision.datasets.utils import check_integrity
 from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress, Scale
 from ray_gossip.data.description import DataDescription
-from ray_gossip.data.node_cache import data_root, download
+from ray_gossip.data.node_cache import data_root
 from ray_gossip.errors import DataError
 
 # over the 50,000 training images
@@ -24,13 +24,12 @@ _CLASS_NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", 
 def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset:
     """Loads the five training batches and the test batch, and verifies their checksums."""
     root = data_root(config)
-    if config.download:
-        fetch = partial(CIFAR10, str(root), download=True)
-        download(CIFAR10.url, config, root=root, quiet=on_progress is None, fetch=fetch)
     try:
         train, test = CIFAR10(str(root), train=True), CIFAR10(str(root), train=False)
     except Exception as error:  # RuntimeError for a missing or damaged file; unpickling can raise anything
-        raise DataError(f"data.name=cifar10: {_describe_read_error(root, error)}") from error
+        problem = _describe_bad_file(root) or f"cannot read {root / CIFAR10.base_folder}: {error}"
+        fix = f"fetch {CIFAR10.url} and unpack it in data.root={root}, or set data.download=true"
+        raise DataError(f"data.name=cifar10: {problem}; {fix}") from error
     return Dataset(
         train_inputs=_to_channels_first(train.data),
         train_labels=torch.tensor(train.targets),
@@ -40,6 +39,11 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
         class_names=tuple(train.classes),
         scale=_SCALE,
     )
+
+
+def has_data(config: DataConfig) -> bool:
+    """Returns whether all files are there and have their checksums."""
+    return _describe_bad_file(data_root(config)) is None
 
 
 def describe(config: DataConfig) -> DataDescription:
@@ -52,15 +56,17 @@ def _to_channels_first(images: np.ndarray[tuple[int, ...], np.dtype[np.uint8]]) 
     return torch.from_numpy(np.ascontiguousarray(images.transpose(0, 3, 1, 2)))
 
 
-def _describe_read_error(root: Path, error: Exception) -> str:
-    fetch = f"fetch {CIFAR10.url} and unpack it in data.root={root}, or set data.download=true"
+def _describe_bad_file(root: Path) -> str | None:
+    """Names the first file that is missing or damaged, if there is one."""
     folder = root / CIFAR10.base_folder
     if not folder.is_dir():
-        return f"there is no {folder}; {fetch}"
+        return f"there is no {folder}"
     meta = (CIFAR10.meta["filename"], CIFAR10.meta["md5"])
     for name, md5 in (*CIFAR10.train_list, *CIFAR10.test_list, meta):
         if not (folder / name).is_file():
-            return f"{folder / name} is missing; {fetch}"
+            return f"{folder / name} is missing"
+        if not os.access(folder / name, os.R_OK):
+            return f"{folder / name} is not readable"
         if not check_integrity(str(folder / name), md5):
-            return f"{folder / name} is damaged, its checksum is wrong; {fetch}"
-    return f"cannot read {folder}: {error}; {fetch}"
+            return f"{folder / name} is damaged, its checksum is wrong"
+    return None

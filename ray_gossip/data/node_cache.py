@@ -1,26 +1,27 @@
-"""Downloads and decodes a data set once per node, and maps it into every peer's memory."""
+"""Decodes a data set once per node, and maps it into every peer's memory."""
 
 from __future__ import annotations
 
 import contextlib
-import io
 import json
 import os
 import socket
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from filelock import FileLock, Timeout
+from filelock import BaseFileLock, FileLock, Timeout
 
 from ray_gossip.config import DataConfig
-from ray_gossip.errors import DataError, first_line
+from ray_gossip.errors import DataError
 from ray_gossip.system.storage import write_atomically
 
 Images = np.ndarray[Any, np.dtype[np.uint8]]
 _CHUNK_BYTES = 2**26  # checksummed at a time
+_LOCK_POLL_S = 1.0
 
 
 class DecodeJob(NamedTuple):
@@ -49,13 +50,11 @@ def load_or_build_cache(name: str, config: DataConfig, find: Callable[[], Decode
     Raises:
         DataError: `find` raised it, the folder is not writable, or another process holds the lock for too long.
     """
-    folder = data_root(config) if config.cache is None else config.cache.expanduser()
-    array = folder / f"{name}.npy"
-    manifest = folder / f"{name}.json"
+    array, manifest = _cache_files(name, config)
     found = _read_cache(array, manifest)
     if found is None:
         job = find()  # before any write, so that a misspelt folder is not created
-        with node_lock(folder, name, config):
+        with node_lock(array.parent, name, config):
             found = _read_cache(array, manifest)  # another process may have built it meanwhile
             if found is None:
                 _write_cache(array, manifest, job)
@@ -65,9 +64,24 @@ def load_or_build_cache(name: str, config: DataConfig, find: Callable[[], Decode
     return found
 
 
+def has_intact_cache(name: str, config: DataConfig) -> bool:
+    return _read_cache(*_cache_files(name, config)) is not None
+
+
+def _cache_files(name: str, config: DataConfig) -> tuple[Path, Path]:
+    """Returns the paths of the cache's array and of its manifest."""
+    folder = data_root(config) if config.cache is None else config.cache.expanduser()
+    return folder / f"{name}.npy", folder / f"{name}.json"
+
+
 @contextlib.contextmanager
-def node_lock(folder: Path, name: str, config: DataConfig) -> Iterator[None]:
+def node_lock(
+    folder: Path, name: str, config: DataConfig, *, measure_progress: Callable[[], int] = lambda: 0
+) -> Iterator[None]:
     """Holds the lock `name` against the other processes of this node. It is released even if the process is killed.
+
+    Args:
+        measure_progress: returns how far the holder is. `data.prepare_s` begins again whenever that changes.
 
     Raises:
         DataError: another process held it for `data.prepare_s`, or the folder is not writable.
@@ -75,7 +89,7 @@ def node_lock(folder: Path, name: str, config: DataConfig) -> Iterator[None]:
     lock = FileLock(folder / f".{name}.lock")
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        lock.acquire(timeout=config.prepare_s)
+        _acquire_unless_stalled(lock, measure_progress, stall_s=config.prepare_s)
     except Timeout:
         raise DataError(
             f"another process has been preparing {folder / name} for data.prepare_s={config.prepare_s:g} s: run "
@@ -90,6 +104,21 @@ def node_lock(folder: Path, name: str, config: DataConfig) -> Iterator[None]:
         yield
     finally:
         lock.release()
+
+
+def _acquire_unless_stalled(lock: BaseFileLock, measure_progress: Callable[[], int], *, stall_s: float) -> None:
+    progress = 0
+    deadline = time.monotonic() + stall_s
+    while True:
+        try:
+            lock.acquire(timeout=min(stall_s, _LOCK_POLL_S))
+            return
+        except Timeout:
+            if (latest := measure_progress()) != progress:
+                progress = latest
+                deadline = time.monotonic() + stall_s
+            elif time.monotonic() >= deadline:
+                raise
 
 
 def _read_cache(array: Path, manifest: Path) -> tuple[Images, list[int]] | None:
@@ -138,26 +167,3 @@ def _crc32(images: Images) -> int:
     for start in range(0, flat.size, _CHUNK_BYTES):
         checksum = zlib.crc32(flat[start : start + _CHUNK_BYTES].data, checksum)
     return checksum
-
-
-def download(url: str, config: DataConfig, *, root: Path, quiet: bool, fetch: Callable[[], object]) -> None:
-    """Downloads and unpacks `url` in `root`, in one process of this node. The others wait for it.
-
-    Args:
-        quiet: hides torchvision's progress bar, which would clutter a peer's log.
-        fetch: downloads and unpacks unless that is already done, and verifies checksums.
-
-    Raises:
-        DataError: there is no network, a checksum is wrong, or another process takes too long.
-    """
-    with node_lock(root, Path(url).name, config), contextlib.ExitStack() as stack:
-        if quiet:
-            stack.enter_context(contextlib.redirect_stdout(io.StringIO()))
-            stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
-        try:
-            fetch()
-        except (OSError, RuntimeError) as error:
-            raise DataError(
-                f"data.name={config.name}: cannot download {url} ({first_line(error)}); fetch it by other means and "
-                f"unpack it in data.root={root}"
-            ) from error

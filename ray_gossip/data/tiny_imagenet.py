@@ -26,13 +26,12 @@ from PIL import Image
 from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import IMAGENET_SCALE, Dataset, OnProgress
 from ray_gossip.data.description import DataDescription
-from ray_gossip.data.node_cache import DecodeJob, Images, data_root, download, load_or_build_cache
+from ray_gossip.data.node_cache import DecodeJob, Images, data_root, has_intact_cache, load_or_build_cache
 from ray_gossip.errors import DataError
 from ray_gossip.system.usage import count_cores
 from ray_gossip.text import format_count
 
 URL = "http://cs231n.stanford.edu/tiny-imagenet-200.zip"
-MD5 = "90528d7ca1a48142e341f4ef8d21d0de"
 NAME = "tiny-imagenet-200"
 NUM_CLASSES = 200
 NUM_VAL_PER_CLASS = 50
@@ -63,6 +62,17 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
     )
 
 
+def has_data(config: DataConfig) -> bool:
+    """Returns whether the cache is intact, or all JPEGs are there to build it."""
+    if has_intact_cache(NAME, config):
+        return True
+    try:
+        _DatasetFolder(data_root(config)).labelled_files()
+    except DataError:
+        return False
+    return True
+
+
 def describe(config: DataConfig) -> DataDescription:
     """Describes the data without reading images. Class names are WordNet ids, or numbers if the folder is gone."""
     file = data_root(config) / NAME / "wnids.txt"
@@ -73,15 +83,7 @@ def describe(config: DataConfig) -> DataDescription:
 
 def _find_images(config: DataConfig, on_progress: OnProgress | None) -> DecodeJob:
     """Lists the JPEGs and their labels: training images, then validation images. Raises DataError."""
-    root = data_root(config)
-    tree = _DatasetFolder(root)
-    try:
-        files = tree.labelled_files()
-    except DataError:
-        if not config.download:
-            raise
-        _download(root, config, tree, quiet=on_progress is None)
-        files = tree.labelled_files()
+    files = _DatasetFolder(data_root(config)).labelled_files()
     return DecodeJob(
         shape=(len(files), *SHAPE),
         labels=[label for _, label in files],
@@ -209,15 +211,3 @@ def _read_pixels(path: Path) -> Images:
     if pixels.shape != (*SHAPE[1:], 3):
         raise DataError(f"data.name=tiny_imagenet: {path} is {pixels.shape[1]}x{pixels.shape[0]} instead of 64x64")
     return pixels
-
-
-def _download(root: Path, config: DataConfig, tree: _DatasetFolder, *, quiet: bool) -> None:
-    from torchvision.datasets.utils import download_and_extract_archive  # the import takes 2 s
-
-    def fetch() -> None:
-        try:
-            tree.labelled_files()  # another process may have downloaded them meanwhile, and be reading them
-        except DataError:
-            download_and_extract_archive(URL, str(root), filename=f"{NAME}.zip", md5=MD5)
-
-    download(URL, config, root=root, quiet=quiet, fetch=fetch)

@@ -190,13 +190,17 @@ class Placement:
         actor_class = PeerActor.options(name=name, **resources, **options)  # type: ignore[attr-defined]
         return actor_class.remote(**arguments)
 
+    def run_task(self, index: int, task: Any, *arguments: Any) -> Any:
+        """Starts a remote function in this peer's bundle, and returns a reference to its result."""
+        return task.options(**self._scheduling_options(index)).remote(*arguments)
+
     def process_status(self, peer: PeerStarted) -> Any:
         """Returns a reference to psutil's status of this peer's process. It is empty if the process is not found."""
-        return _process_status.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+        return self.run_task(peer.peer_index, _process_status, peer.pid, peer.pid_namespace)
 
     def kill_process(self, peer: PeerStarted) -> None:
         """Sends SIGKILL to this peer's process from a task on its node. Does not block."""
-        _kill_process.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+        self.run_task(peer.peer_index, _kill_process, peer.pid, peer.pid_namespace)
 
     def _reserve_required_bundles(self) -> Iterator[Notice | None]:
         """Reserves the bundles as one group, then swaps that for one group for each peer on the same nodes.

@@ -27,6 +27,7 @@ from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.actor import PeerFailure, describe_peer_loss, get_or_none, pack_user_code, ready_object_refs
+from ray_gossip.driver.data_downloads import DownloadMonitor
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
 from ray_gossip.driver.model_download import download_model
@@ -122,6 +123,7 @@ class Supervisor:
         self._first_peer: SupervisedPeer | None = None  # the initial peer through which the other initial peers join
         self._polled_at = -math.inf
         self._heartbeat = HeartbeatMonitor(config.swarm.silent_s, placement)
+        self._downloads = DownloadMonitor(config, placement)
         self._pauses = Pauses()
         self._is_work_done = False  # the work that the peers share
         self._final_checkpoint_step: Callable[[], int | None] | None = None
@@ -149,11 +151,12 @@ class Supervisor:
         deadline = time.monotonic() + self._launcher.initial_start_s
         first = self._launch_initial_peers()
 
-        while (
-            self._peers_in_state(PeerLifecycle.STARTING)
-            and first.state is not PeerLifecycle.LOST
-            and time.monotonic() < deadline
-        ):
+        while (starting := self._peers_in_state(PeerLifecycle.STARTING)) and first.state is not PeerLifecycle.LOST:
+            yield from self._downloads.extend_deadlines(starting)
+            deadline = max(deadline, *(peer.deadline for peer in starting))  # the initial peers begin together
+            if time.monotonic() >= deadline:
+                break
+
             ready = self._poll_ready_peers()
             for peer in ready:
                 yield self._handle_start_result(peer)
@@ -624,8 +627,11 @@ class Supervisor:
                     f"if its own work only takes that long, {fix}"
                 )
 
-    def _kill_overdue_replacements(self) -> Iterator[PeerLost]:
-        for peer in self._peers_in_state(PeerLifecycle.STARTING):
+    def _kill_overdue_replacements(self) -> Iterator[Record]:
+        starting = self._peers_in_state(PeerLifecycle.STARTING)
+        if not all(peer.is_done for peer in self._peers_with_open_stream()):  # the final round waits for no download
+            yield from self._downloads.extend_deadlines(starting)
+        for peer in starting:
             if time.monotonic() > peer.deadline:
                 yield self._handle_start_timeout(peer)
 

@@ -23,6 +23,7 @@ NoticeCode = Literal[
     "saved_password",  # Ray Tune saves the password of the sweep's URI
     # The built-in loop
     "data",  # what was found, skipped or assumed while the data was read
+    "data_download",  # how much of the data set has been downloaded
     "data_changed",  # the data differs from that of the checkpoint
     "resharded",  # the data was divided among another number of peers
     "unreadable_image",  # an image is skipped

@@ -65,10 +65,11 @@ Metrics = dict[str, float]
 HOPELESS = "hopeless"  # a key in the last result of a trial that has failed, and would again
 DIVERGED = "diverged_because"  # a text in the last result of a trial that has diverged
 ERROR_TEXT = "failed_because"  # a text in the last result of any other hopeless trial
+DOWNLOAD = "download_progress"  # a text in some results of a trial whose peers wait for their data
 NODES = "node_uses"  # a text: see `hardware.py`
 DIGESTS = "work_digests"  # a text: see `work.py`
 _OTHER_KEYS = (
-    *(HOPELESS, DIVERGED, ERROR_TEXT, NODES, DIGESTS),
+    *(HOPELESS, DIVERGED, ERROR_TEXT, DOWNLOAD, NODES, DIGESTS),
     *("elapsed_s", "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"),
     *("checkpoint_dir_name", *RESERVED_BY_TUNE),
 )

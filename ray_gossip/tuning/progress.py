@@ -21,7 +21,7 @@ from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, format_duration, shorten
 from ray_gossip.text import format_count
 from ray_gossip.tuning.answer import format_amount
-from ray_gossip.tuning.metrics import DIVERGED, user_metric_names
+from ray_gossip.tuning.metrics import DIVERGED, DOWNLOAD, user_metric_names
 from ray_gossip.tuning.names import format_point
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.report import build_report
@@ -68,6 +68,13 @@ class Progress(Callback):
         step = checkpoint.metrics["local_step"]
         values = format_point(self._sweep, trial.config)
         LOG.info("%s continues%s at step %d with %s", trial, source, step, values)
+
+    def on_trial_result(
+        self, iteration: int, trials: list[Trial], trial: Trial, result: dict[str, Any], **info: Any
+    ) -> None:
+        if DOWNLOAD in result:
+            self._told_at = time.monotonic()
+            LOG.info("%s is %s", trial, result[DOWNLOAD])
 
     def on_trial_recover(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         LOG.info("%s failed and restarts: %s", trial, trial_failure_cause(trial))

@@ -39,7 +39,7 @@ from ray_gossip.tuning import earlier
 from ray_gossip.tuning.baselines import find_baseline
 from ray_gossip.tuning.hardware import encode_node_uses
 from ray_gossip.tuning.measurements import Measurement, Measurements, latest_step_measured_by_all, measure_now
-from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, ERROR_TEXT, HOPELESS, NODES, Metrics, Scores
+from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, DOWNLOAD, ERROR_TEXT, HOPELESS, NODES, Metrics, Scores
 from ray_gossip.tuning.settings import STOPPING
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Target
@@ -101,6 +101,7 @@ class SwarmTrial(tune.Trainable):
         self._open = ExitStack()
         self._start: bytes | None = None  # the snapshot to continue from
         self._metrics: Metrics = {}
+        self._download_progress: str | None = None  # until a result has reported it
         self._scores: Scores
         self._measurement: Measurement | None = None  # the latest that was reported
         self._joined: Measurements
@@ -164,7 +165,11 @@ class SwarmTrial(tune.Trainable):
                     result |= {"finished": 1, "done": True}
                 return result
             if time.monotonic() >= report_by:
-                return self._build_result(self._measurement or self._measure_without_score(run.state))
+                result = self._build_result(self._measurement or self._measure_without_score(run.state))
+                if self._download_progress is not None:
+                    result[DOWNLOAD] = self._download_progress
+                    self._download_progress = None
+                return result
 
         description = self._describe_run(run)
         summary = run.finish()
@@ -246,6 +251,8 @@ class SwarmTrial(tune.Trainable):
         """Trains to the end. Yields each measurement of the swarm, and None several times a second between them."""
         for record in run.train_and_yield_records():
             self._scores.has_link_missed_rate |= isinstance(record, Notice) and record.code == "emulated_rate"
+            if isinstance(record, Notice) and record.code == "data_download":
+                self._download_progress = record.text
             yield from self._joined.observe(record)
             yield None
 

@@ -22,6 +22,7 @@ from tests.unit.telemetry_records import finished, started
 
 MODEL = bytes(range(100))
 PIECE_BYTES = 7
+CLOCK_USERS = ("supervisor", "supervised_peer", "peer_launcher", "replacement", "heartbeat", "actor", "data_downloads")
 
 
 @dataclass(eq=False)
@@ -133,8 +134,8 @@ class Cluster:
 
     is_in_trial = False
 
-    def __init__(self, **swarm):
-        config = parse({"swarm": swarm})
+    def __init__(self, data=None, **swarm):
+        config = parse({"swarm": swarm, "data": data or {}})
         self.now = 100.0
         self.actors = {}  # the latest one of each peer
         self.records = []
@@ -142,6 +143,7 @@ class Cluster:
         self.spare_node = "elsewhere"  # to which peers move
         self.draining = set()
         self.start_failures, self.slow_starts, self.replacements_join = {}, set(), True
+        self.downloaded_bytes = lambda node: 0
         self.status_of_hung = "running"
         self.num_releases, self.is_over = 0, False
         self.config = config
@@ -223,6 +225,11 @@ class Cluster:
     def node_id_of_peer(self, index):
         return self.nodes[index]
 
+    node_id_of_bundle = node_id_of_peer
+
+    def run_task(self, index, task, *arguments):
+        return Reference(self.downloaded_bytes(self.nodes[index]))
+
     def draining_nodes(self):
         return frozenset(self.draining)
 
@@ -245,7 +252,7 @@ def fake_cluster(**swarm):
         patches.enter_context(
             mock.patch.multiple(ray, wait=cluster.wait, get=cluster.get, put=Reference, kill=cluster.kill)
         )
-        for module in ("supervisor", "supervised_peer", "peer_launcher", "replacement", "heartbeat", "actor"):
+        for module in CLOCK_USERS:
             patches.enter_context(mock.patch(f"ray_gossip.driver.{module}.time", cluster))
         yield cluster
 

@@ -1,15 +1,12 @@
 """CIFAR-10 and Tiny ImageNet, read from files in their published formats."""
 
-import contextlib
 import hashlib
 import os
 import shutil
 import socket
-import tarfile
-import threading
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -22,6 +19,7 @@ from ray_gossip.config.data_sources import DATA_SOURCES
 from ray_gossip.data import tiny_imagenet
 from ray_gossip.data.node_cache import node_lock
 from ray_gossip.errors import DataError
+from tests.download_server import DownloadServer
 from tests.published import NUM_TRAIN_PER_CLASS, WNIDS, class_of, write_cifar10, write_tiny_imagenet
 
 
@@ -74,20 +72,24 @@ def dead_server():
         yield f"http://127.0.0.1:{closed.getsockname()[1]}"
 
 
-@contextlib.contextmanager
-def serve_folder(folder):
-    """Serves a folder over HTTP, and yields the address."""
+def pack(folder, kind="gztar"):
+    """Returns the bytes of an archive with this folder."""
+    with tempfile.TemporaryDirectory() as scratch:
+        return Path(shutil.make_archive(f"{scratch}/archive", kind, folder.parent, folder.name)).read_bytes()
 
-    class Quiet(SimpleHTTPRequestHandler):
-        def log_message(self, format, *arguments):
-            pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(folder))) as server:
-        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
-        thread.join()
+@pytest.fixture
+def publish(monkeypatch, tmp_path):
+    """Returns a function that replaces the servers of a data set, and returns a config that downloads from them."""
+
+    def publish(name, content, *addresses):
+        source = DATA_SOURCES[name]
+        urls = tuple(f"{address}/{source.archive.file_name}" for address in addresses)
+        archive = source.archive._replace(urls=urls, md5=hashlib.md5(content).hexdigest())
+        monkeypatch.setitem(DATA_SOURCES, name, replace(source, archive=archive))
+        return DataConfig(name=name, root=tmp_path / "empty", download=True)
+
+    return publish
 
 
 def load_error(config):
@@ -123,24 +125,69 @@ def test_corrupt_or_missing_cifar10_file_is_named_in_error(cifar10, name):
     assert f"{file} is missing; fetch https://" in load_error(cifar10)
 
 
-def test_cifar10_is_downloaded_only_if_download_is_enabled(cifar10, tmp_path, monkeypatch, capfd):
-    archive = tmp_path / "cifar-10-python.tar.gz"
-    with tarfile.open(archive, "w:gz") as tar:
-        tar.add(cifar10.root / "cifar-10-batches-py", "cifar-10-batches-py")
-    monkeypatch.setattr(CIFAR10, "tgz_md5", hashlib.md5(archive.read_bytes()).hexdigest())
-    empty = cifar10.model_copy(update={"root": tmp_path / "empty"})
-    with serve_folder(tmp_path) as address:
-        monkeypatch.setattr(CIFAR10, "url", f"{address}/{archive.name}")
-        assert "set data.download=true" in load_error(empty)
-        assert data.load(empty.model_copy(update={"download": True})).num_train == 100
-    assert data.load(empty).num_train == 100
+def test_cifar10_archive_is_that_of_torchvision():
+    archive = DATA_SOURCES["cifar10"].archive
+    assert (archive.urls[-1], archive.md5, archive.folder) == (CIFAR10.url, CIFAR10.tgz_md5, CIFAR10.base_folder)
+
+
+def test_cifar10_is_downloaded_only_if_download_is_enabled(cifar10, publish, dead_server, capfd):
+    content = pack(cifar10.root / "cifar-10-batches-py")
+    with DownloadServer(content) as server:
+        config = publish("cifar10", content, dead_server, server.address)
+        offline = config.model_copy(update={"download": False})
+        assert "set data.download=true" in load_error(offline)
+        assert data.load(config).num_train == 100
+    assert data.load(offline).num_train == 100
     assert capfd.readouterr() == ("", "")
 
+    (config.root / "cifar-10-batches-py" / "test_batch").write_bytes(b"damaged")
+    assert data.load(config).num_train == 100  # from the archive, which is kept
 
-def test_failed_download_raises_one_line_error(cifar10, tmp_path, monkeypatch, dead_server):
-    elsewhere = cifar10.model_copy(update={"root": tmp_path / "empty", "download": True})
-    monkeypatch.setattr(CIFAR10, "url", f"{dead_server}/cifar-10-python.tar.gz")
-    assert f"cannot download {dead_server}/" in load_error(elsewhere)
+
+def test_failed_download_raises_one_line_error(publish, dead_server):
+    assert f"cannot download {dead_server}/" in load_error(publish("cifar10", b"", dead_server))
+
+
+@pytest.mark.thorough
+def test_peers_of_a_node_wait_for_one_download_while_it_advances(cifar10, publish):
+    content = pack(cifar10.root / "cifar-10-batches-py")
+    lines = [[], [], []]
+    with DownloadServer(content, pause_s=0.03) as server, ThreadPoolExecutor(3) as pool:
+        config = publish("cifar10", content, server.address).model_copy(update={"prepare_s": 1.5})
+        list(pool.map(lambda own: data.download_if_missing(config, show=own.append), lines))
+    assert server.starts == [0]
+    assert [own[0] for own in lines] == ["downloading cifar10: 0 MB of 170 MB"] * 3
+    assert data.load(config).num_train == 100
+
+
+@pytest.mark.thorough
+def test_peers_of_a_node_share_the_error_of_one_download(publish):
+    with DownloadServer(bytes(100), pause_s=0.01) as server, ThreadPoolExecutor(3) as pool:
+        config = publish("cifar10", b"other bytes", server.address)
+        (error,) = set(pool.map(load_error, [config] * 3))
+        assert "its checksum is wrong" in error
+        assert len(server.starts) == 1
+        load_error(config)  # a later process tries again
+        assert len(server.starts) == 2
+
+
+@pytest.mark.parametrize("name", ["cifar10", pytest.param("tiny", marks=pytest.mark.thorough)])
+def test_download_writes_nothing_to_a_folder_that_has_the_data(name, request, publish, dead_server):
+    """Stands for a read-only folder, which a test that runs as root cannot make."""
+    config = request.getfixturevalue(name).model_copy(update={"download": True})
+    publish(config.name, b"", dead_server)
+    modified_at = config.root.stat().st_mtime_ns
+    assert data.load(config).num_train
+    assert config.root.stat().st_mtime_ns == modified_at
+
+
+@pytest.mark.slow
+def test_tiny_imagenet_is_downloaded_once_for_several_peers(tree, publish):
+    content = pack(tree / "tiny-imagenet-200", "zip")
+    with DownloadServer(content, cut_after=len(content) // 2 + 1) as server, ThreadPoolExecutor(2) as pool:
+        datasets = list(pool.map(data.load, [publish("tiny_imagenet", content, server.address)] * 2))
+    assert [each.num_train for each in datasets] == [200 * NUM_TRAIN_PER_CLASS] * 2
+    assert server.starts == [0, len(content) // 2 + 1]
 
 
 @pytest.mark.thorough
@@ -206,24 +253,6 @@ def test_concurrent_loaders_rebuild_corrupt_cache_once(tiny, cache, monkeypatch)
     assert all(each.train_inputs.equal(datasets[0].train_inputs) for each in datasets)
     assert (tiny.cache / "tiny-imagenet-200.npy").read_bytes() == (cache / "tiny-imagenet-200.npy").read_bytes()
     assert not list(tiny.cache.glob("*.unfinished"))
-
-
-@pytest.mark.slow
-def test_download_is_skipped_if_another_process_just_finished_it(tiny, tmp_path, monkeypatch, dead_server):
-    source, root = tiny.root / "tiny-imagenet-200", tmp_path / "later"
-    root.mkdir()
-
-    @contextlib.contextmanager
-    def after_another(folder, *_):
-        folder.mkdir(parents=True, exist_ok=True)
-        if not (root / source.name).exists():
-            (root / source.name).symlink_to(source)
-        yield
-
-    monkeypatch.setattr("ray_gossip.data.node_cache.node_lock", after_another)
-    monkeypatch.setattr(tiny_imagenet, "URL", f"{dead_server}/tiny-imagenet-200.zip")
-    late = tiny.model_copy(update={"root": root, "cache": tmp_path / "new", "download": True})
-    assert data.load(late).num_train == 200 * NUM_TRAIN_PER_CLASS
 
 
 def mirror_with_editable_file(tiny, tmp_path, name):

@@ -9,7 +9,7 @@ import pytest
 from ray_gossip import GossipTrainer
 from ray_gossip.driver.actor import PeerFailure
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.events.records import PeerFinished, PeerLost, PeerStarted
+from ray_gossip.events.records import Notice, PeerFinished, PeerLost, PeerStarted
 from tests.unit.fake_cluster import MODEL, fake_cluster, training_cluster
 from tests.unit.telemetry_records import progress
 
@@ -55,6 +55,34 @@ def test_final_round_waits_for_starting_replacement():
     assert cluster.reported(PeerLost)[-1].cause == "it did not come up within swarm.start_s=30"
     assert [each.peer_index for each in cluster.reported(PeerFinished)] == [0]
     assert cluster.is_over
+
+
+DOWNLOAD = {"name": "cifar10", "root": "/data", "download": True}
+
+
+def test_start_has_its_deadline_only_after_the_download_has_stopped():
+    with fake_cluster(num_peers=2, start_s=30, data=DOWNLOAD) as cluster:
+        cluster.slow_starts = {0, 1}
+        cluster.nodes[1] = "b"
+        stalls_at = cluster.now + 300
+        cluster.downloaded_bytes = lambda node: int(min(cluster.now, stalls_at) * 10**4) if node == "b" else 0
+        with pytest.raises(SwarmError, match="start_s"):
+            cluster.start()
+    assert 30 <= cluster.now - stalls_at < 40
+    assert cluster.reported(Notice)[0].text == "downloading cifar10: 1 MB of 170 MB"
+
+
+def test_replacement_outlasts_its_download_unless_the_work_is_done():
+    with training_cluster(num_peers=2, start_s=30, max_replacements=1, data=DOWNLOAD) as cluster:
+        cluster.slow_starts = {1}
+        cluster.downloaded_bytes = lambda node: int(cluster.now)
+        cluster.actors[1].die()
+        cluster.run_for(100.0)
+        assert len(cluster.reported(PeerLost)) == 1
+
+        cluster.actors[0].report_done()
+        cluster.run_for(35.0)
+    assert [each.peer_index for each in cluster.reported(PeerFinished)] == [0]
 
 
 @pytest.mark.parametrize(("status", "after_s", "cause"), [("stopped", 5, "is stopped,"), ("running", 60, "silent_s")])
