@@ -191,7 +191,6 @@ def test_tuple_output_in_training_mode_requires_custom_loss():
     [
         (nn.Linear(4, 1), {"loss": "cross_entropy"}, "cross_entropy is for classes, but the labels are numbers: set"),
         (nn.Linear(4, 2), {}, "the model gives [2, 2], not values [2, 1], which is [batch"),
-        (nn.Linear(5, 1), {}, "model.factory=my:model: RuntimeError: mat1 and mat2 shapes"),
         (nn.Linear(4, 1), {"loss": f"{HERE}:unreduced"}, "unreduced returned [2, 1], not one number"),
         (nn.Linear(4, 1), {"loss": f"{HERE}:error_rate"}, "error_rate returned float, not one number"),
         (nn.Linear(4, 1), {"loss": f"{HERE}:failing_loss"}, ":failing_loss: RuntimeError: no such weights"),
@@ -206,6 +205,12 @@ def test_incompatible_model_loss_or_metric_raises_one_line_error(model, train, l
         trainer_of(regression_data(1), model, **{"loss": "mse", **train})
     assert line in str(error.value)
     assert "\n" not in str(error.value)
+
+
+def test_model_for_other_inputs_raises_one_line_error():
+    line = r"^model.factory=my:model: RuntimeError: (addmm: )?mat1 and mat2 shapes.*\Z"  # torch 2.16 names the operator
+    with pytest.raises(ConfigError, match=line):
+        trainer_of(regression_data(1), nn.Linear(5, 1), loss="mse")
 
 
 def test_custom_loss_runs_in_float32_under_autocast():
