@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import importlib
 import os
 import re
 import secrets
@@ -20,6 +21,9 @@ from xdist.scheduler import LoadScopeScheduling
 
 from ray_gossip.swarm.access.secret_file import TEXT
 from ray_gossip.swarm.codec.kernel_cache import CACHE
+
+if not hasattr(torch.jit, "script"):  # since torch 2.16, a test's own `import hivemind` would fail
+    importlib.import_module("ray_gossip.swarm.network")
 
 # no deadline: a machine under load is normal; the same examples in each run: what fails here fails elsewhere
 settings.register_profile("ray_gossip", deadline=None, derandomize=True, max_examples=50)

@@ -26,6 +26,7 @@ def server_of_peers() -> None:
     """
     modules = sorted(f"{__package__}.{path.stem}" for path in Path(__file__).parent.glob("[st]*.py"))
     multiprocessing.get_context("forkserver").set_forkserver_preload(
-        ["benchmarks.support.real_peers", "torch._dynamo", *modules]
+        # Since torch 2.16, only `swarm.network` can be the first to import hivemind.
+        ["benchmarks.support.real_peers", "torch._dynamo", "ray_gossip.swarm.network", *modules]
     )
     forkserver.ensure_running()
