@@ -467,6 +467,19 @@ def test_trial_placement_group_is_used_only_if_bundles_match_swarm(bundles, fits
         assert trial.placement_group(swarm) is (group if fits else None)
 
 
+@pytest.mark.parametrize("share", [0.4, 0.5], ids=["as asked", "rounded up"])
+def test_trial_may_reserve_a_share_of_a_gpu_as_asked_or_rounded_up(share, tmp_path, monkeypatch):
+    asked = tune.PlacementGroupFactory([{}, {"CPU": 1.0, "GPU": share}])
+    group = SimpleNamespace(bundle_specs=asked.bundles)
+    storage = SimpleNamespace(storage_filesystem=SimpleNamespace(type_name="local"), trial_fs_path=str(tmp_path))
+    context = SimpleNamespace(get_storage=lambda: storage, get_trial_resources=lambda: asked)
+    monkeypatch.setattr("ray_gossip.tuning.trial.get_current_placement_group", lambda: group)
+    monkeypatch.setattr("ray.tune.get_context", lambda: context)
+    monkeypatch.setattr("ray_gossip.tuning.trial._runs", Counter())
+    swarm = parse({"swarm": {"num_peers": 1, "cpus_per_peer": 1, "gpus_per_peer": 0.4}}).swarm
+    assert WithinTrial("one").placement_group(swarm) is group
+
+
 def test_never_reported_objective_raises_at_end_of_trial():
     state = a_swarm(1)
     scores = Scores(state, a_sweep("train.loop=a:b", "tune.objectives=max:acuracy", "tune.baselines=all").settings)
