@@ -13,14 +13,14 @@ import pytest
 from tests.download_server import DownloadServer
 from tests.job.runs import COMMAND, finish_in
 
-SWARM = ["swarm.num_peers=2", "swarm.start_s=30", "data.prepare_s=10", "--run-dir=run"]
+SWARM = ["swarm.num_peers=2", "swarm.start_s=40", "data.prepare_s=10", "--run-dir=run"]
 ONE_TRIAL = ["space.optimizer.lr.grid=[0.1]", "tune.seeds=1", "tune.baselines=[]"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "download_s"),
-    [(["train", *SWARM], 35), (["tune", *ONE_TRIAL, *SWARM], 35), (["peer"], 0), (["data", "prepare"], 0)],
+    [(["train", *SWARM], 45), (["tune", *ONE_TRIAL, *SWARM], 45), (["peer"], 0), (["data", "prepare"], 0)],
     ids=["train", "tune", "peer", "data prepare"],
 )
 def test_command_waits_for_a_slow_download(words: list[str], download_s: float, tmp_path: Path) -> None:

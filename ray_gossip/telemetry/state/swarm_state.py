@@ -336,7 +336,7 @@ class SwarmState:
         elif isinstance(record, Notice):
             self.dropped_s += record.dropped_s or 0.0
             self.plain_mean_notice = record.text if record.code == "plain_mean" else self.plain_mean_notice
-            self.queue_notice = record.text if record.code == "queued" else self.queue_notice
+            self.queue_notice = record.text if record.code in ("queued", "data_download") else self.queue_notice
             if record.code == "pace" and record.peer_index in self.initial_peers:
                 self.pace_notice = record.text
         else:
