@@ -259,9 +259,9 @@ def test_member_unreachable_from_one_peer_is_blamed_by_all():
 # The work of the data thread.
 
 
-@pytest.mark.parametrize(("num_floats", "pieces_by_chunk"), [(1001, [3, 1]), (400_000, [1] * 5)])
+@pytest.mark.parametrize(("num_floats", "pieces_by_chunk"), [(1001, [3, 1]), (400_000, [1] * 4)])
 def test_statistics_and_second_moments_travel_in_the_first_chunk_if_short(num_floats, pieces_by_chunk):
-    names, layout = (FIRST, SECOND, THIRD), BlockLayout(3_000_000 + num_floats, 3_000_000)
+    names, layout = (FIRST, SECOND, THIRD), BlockLayout(6_000_000 + num_floats, 6_000_000)
     plan = RoundPlan(layout.whole_format(4)._replace(second_moments=(0, num_floats)))
     decision = RoundDecision(Group(GROUP_ID, names, dict.fromkeys(names, plan)), plan)
 

@@ -36,6 +36,7 @@ WITHIN_S = 30.0
 class Member:
     def __init__(self, name, channels, size, format):
         self.channels = channels
+        self.timeout = AdaptiveTimeout(WITHIN_S)
         self.layout = BlockLayout(size + NUM_STATISTICS, size)
         self.memory = SharedBuffers(self.layout.size)
         self.poller = Poller(name, OwnMemory(self.memory))
@@ -56,9 +57,9 @@ class Member:
         self.slices = self.slicer.split(self.memory.message, decision, round=round)
         self.allreduce = AllReduce(self.poller, self.slices, Header(GROUP_ID, 1.0), dict(self.poller.connections))
 
-    def run(self, timeout_s=WITHIN_S):
+    def run(self):
         """Returns the answer, or None. The trainer then overwrites all memory at once."""
-        self.allreduce.run(AdaptiveTimeout(timeout_s))
+        self.allreduce.run(self.timeout)
         answer = None
         if self.allreduce.is_complete:
             self.slicer.finish(self.plan.format, num_axes=1)
@@ -71,23 +72,19 @@ class Member:
         for memory in (self.memory.message, self.memory.answer):
             memory[: self.layout.message_bytes(self.plan.format)] = 60
 
-    def call_at_moment(self, moment, action):
-        """Makes the all-reduce call `action` before its n-th message or read. Returns a list that then has an item."""
+    def call_before(self, name, number, action):
+        """Calls `action` before that call of a method of the all-reduce. Returns a list that then has an item."""
         counter, calls = itertools.count(), []
+        owner = self.allreduce if name == "_send" else self.slices
+        method = getattr(owner, name)
 
-        def intercept(owner, name):
-            def call(*arguments):
-                if next(counter) == moment:
-                    calls.append(name)
-                    action()
-                return method(*arguments)
+        def call(*arguments):
+            if next(counter) == number:
+                calls.append(name)
+                action()
+            return method(*arguments)
 
-            method = getattr(owner, name)
-            setattr(owner, name, call)
-
-        intercept(self.allreduce, "_send")
-        intercept(self.slices, "average")
-        intercept(self.slices, "store_mean")
+        setattr(owner, name, call)
         return calls
 
 
@@ -140,18 +137,21 @@ class Killed(BaseException):
 @pytest.mark.parametrize("size", [SMALL, LARGE])
 def test_member_that_is_killed_or_frozen_at_any_moment_corrupts_no_mean(fault, size, monkeypatch):
     monkeypatch.setattr(allreduce, "_VERDICT_S", 0.01)
+    monkeypatch.setattr(allreduce, "_POLL_S", 0.01)
     monkeypatch.setattr(allreduce, "_MIN_DEADLINE_S", 0.05)
     monkeypatch.setattr(allreduce, "_SUSPENDED_S", WITHIN_S)  # so that only the versions protect a thawed member
     format = 32, "weights"
     [[right, *_]], _ = average(size, format, [])
 
-    def run_with_fault(moment):
+    def run_with_fault(method, number):
         with group(size, format, ALL_PAIRS) as ((victim, *others), threads):
             for member in (victim, *others):
                 member.prepare(0)
-            running = [threads.submit(each.run, 0.05) for each in others]
+            running = [threads.submit(each.run) for each in others]
 
             def strike():
+                for member in (victim, *others):
+                    member.timeout.cap_s = 0.05
                 if fault == "killed":  # its trainer lives on
                     RoundLink(victim.memory, os.eventfd(0), os.eventfd(0)).interrupt("it has died")
                     victim.overwrite()
@@ -159,19 +159,18 @@ def test_member_that_is_killed_or_frozen_at_any_moment_corrupts_no_mean(fault, s
                 for each in running:
                     each.result(WITHIN_S)
 
-            calls, answers = victim.call_at_moment(moment, strike), []
+            calls, answers = victim.call_before(method, number, strike), []
             with contextlib.suppress(Killed):
-                answers.append(victim.run(0.05))
+                answers.append(victim.run())
             return calls, [*answers, *(each.result(WITHIN_S) for each in running)]
 
-    seen = set()
-    for moment in itertools.count():
-        calls, answers = run_with_fault(moment)
-        assert {*answers} <= {right, None}, (moment, calls)
-        if not calls:
-            break
-        seen |= {*calls}
-    assert seen >= {"_send", "average"}
+    for method in ("_send", "average", "store_mean"):
+        for number in itertools.count():
+            calls, answers = run_with_fault(method, number)
+            assert {*answers} <= {right, None}, (method, number)
+            if not calls:
+                break
+        assert number > 0
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def test_line_is_repeated_only_for_a_lasting_change():
         return [notice.text for notice in notifier.take()]
 
     start, settled = lines_after([0] * 64)
-    assert "as often as they pay" in start
+    assert "as far as the link allows" in start
     assert "before the next step" in settled
     assert lines_after([0, 1, 1] * 256 + [0] * 256) == []
     assert ["after 1 step" in line for line in lines_after([1] * 2000)] == [True]
