@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from ray_gossip.mixing.gain import gain_strength
 
-_MIN_ROUND_S = 0.02  # sending less saves little of this time: the calls of a round remain, and low rank adds its own
+MIN_ROUND_TIME_S = 0.02  # sending less saves little of it: the calls of a round remain, and low rank adds its own
 _MAX_AWAITED_ROUNDS = 2.5  # times `round_time_s`; steps would mostly wait for a slower all-reduce
 
 # The samples that a swarm needs for a given loss, relative to waiting for four bits in one group:
@@ -34,7 +34,7 @@ _MAX_PEERS = _MAX_DELAY = 64  # nothing was measured beyond
 
 def round_time_s(step_s: float) -> float:
     """Returns how long an all-reduce may take before it sends less."""
-    return max(step_s, _MIN_ROUND_S)
+    return max(step_s, MIN_ROUND_TIME_S)
 
 
 def is_worth_waiting(*, allreduce_s: float, step_s: float) -> bool:

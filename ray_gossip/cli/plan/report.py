@@ -292,7 +292,7 @@ def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions)
 
 
 def _compression_warning_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
-    num_steps = _seconds_to_steps(yours.round_s, conditions)
+    num_steps = round(yours.steps_between)
     is_late = gossip.has_auto_interval and not yours.is_waiting and num_steps > 1 and yours.round_s > 2 * MIN_ROUND_S
     if is_late and (fix := fewer_bytes_advice(gossip)):
         yield f"the mean arrives {num_steps:,} local steps late, which costs accuracy: {fix}"

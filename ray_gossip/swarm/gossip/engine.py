@@ -417,3 +417,4 @@ class GossipEngine(PeerEngine):
         self._start_roster()
         self.pacer.start(local_step, first_round=max(from_round, self.network.first_round), is_late=is_late)
         self.pacer.stopwatch.begin_first_step(self.snapshot.live_state.device)
+        self.pacer.await_first_steps()

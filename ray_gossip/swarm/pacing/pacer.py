@@ -5,7 +5,8 @@
     a fixed delay of k               k steps later          the mean              until the round ends
     auto, and the group agrees       the round's own        the mean              1.5 s, or 4 usual steps and rounds
     a fixed interval, equal steps    the next round's       the mean              until the round ends
-    a fixed interval, or equal steps the next round's       a running all-reduce  twice its usual duration
+    a fixed interval, or equal steps the next round's       a running all-reduce  twice its usual duration, with auto at least 80 ms
+    auto, the founders' first round  the next one           the mean              30 s, if they share the work
     auto                             the next one           the mean              about 4 steps, and at least 80 ms
 
 The first row that fits applies. With equal steps, the step first waits for slower members (`equal_steps.py`). Without
@@ -27,7 +28,7 @@ from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
-from ray_gossip.mixing.pace import round_time_s
+from ray_gossip.mixing.pace import MIN_ROUND_TIME_S, round_time_s
 from ray_gossip.state.tensors.device import profiled
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
@@ -35,7 +36,7 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.pacing.auto_pace import AutoPace
 from ray_gossip.swarm.pacing.equal_steps import FIRST_QUESTION_S, EqualSteps, GroupmateWatch
 from ray_gossip.swarm.pacing.lag import LagTracker
-from ray_gossip.swarm.pacing.round_timing import RoundTimer
+from ray_gossip.swarm.pacing.round_timing import FIRST_STEP_S, RoundTimer
 from ray_gossip.swarm.pacing.stopwatch import TrainerStopwatch
 from ray_gossip.swarm.protocol.group_formation import Lateness
 from ray_gossip.swarm.protocol.members import Member
@@ -127,6 +128,7 @@ class Pacer:
         self._has_joined_late = False
         self._is_idle = False  # its latest round has found nobody, so its interval grows
         self._previous_round_step: int | None = None
+        self._num_ended_rounds = 0
 
     def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
         """Sets how this peer gets its work, and so whether it keeps equal steps. See `EqualSteps.enable`."""
@@ -136,6 +138,16 @@ class Pacer:
             self.equal_steps.enable(is_starting=is_starting)
         elif self.equal_steps.is_enabled and not is_wanted:
             self.equal_steps.disable()
+        self.await_first_steps()
+
+    def await_first_steps(self) -> None:
+        """Makes founders that share the work meet before they train on. A GPU takes hundreds of steps in a second."""
+        if self._num_ended_rounds:
+            return
+        is_founder = self._is_auto and not self._has_joined_late
+        self.timer.awaits_first_steps = is_founder and self.share == "shared" and not self.equal_steps.is_enabled
+        if self.timer.awaits_first_steps:
+            self._signals.record_activity(for_s=FIRST_STEP_S)  # or the others would consider this peer busy
 
     def start(self, local_step: int, *, first_round: int = 0, is_late: bool = False) -> None:
         """Starts the first interval, once this peer has joined.
@@ -319,6 +331,8 @@ class Pacer:
     def _waits_for_late_mean(self) -> bool:
         """Returns whether to wait for the round that began one step ago: each further step of delay costs accuracy."""
         timer, planner = self.timer, self._planner
+        if timer.awaits_first_steps:
+            return True
         is_frequent = timer.interval_before_round(timer.next_round) == 1  # else one more step hardly matters
         if not is_frequent or self._network.has_round_ended() or self._auto.is_network_too_slow:
             return False
@@ -343,6 +357,8 @@ class Pacer:
         return max(_MAX_WAIT_S, _MAX_WAIT_FACTOR * usual_s)
 
     def _late_mean_limit_s(self) -> float:
+        if self.timer.awaits_first_steps:
+            return FIRST_STEP_S
         return _MAX_WAIT_FACTOR * round_time_s(self.timer.usual_step_s) + 2 * self.timer.usual_matchmaking_s
 
     def _allreduce_limit_s(self) -> float:
@@ -350,6 +366,8 @@ class Pacer:
         if not self._signals.is_in_allreduce and self._seconds_since_sent() > _LATE_AFTER_S:
             return 0.0
         limit_s = _ALLREDUCE_WAIT_FACTOR * self.timer.usual_allreduce_s or _FIRST_ALLREDUCE_WAIT_S
+        if self._is_auto:  # a brief all-reduce often takes several times as long as usual
+            limit_s = max(limit_s, _MAX_WAIT_FACTOR * MIN_ROUND_TIME_S)
         return limit_s - self.round.blocked_s
 
     def _tolerated_lateness_s(self, member: Member, lateness: Lateness) -> float:
@@ -520,7 +538,10 @@ class Pacer:
 
         # The next round.
         if result.outcome == "averaged":  # a failed all-reduce says nothing about durations
-            timer.record_round_durations(matchmaking_s=result.matchmaking_s, allreduce_s=result.allreduce_s)
+            matchmaking_s = 0.0 if timer.awaits_first_steps else result.matchmaking_s
+            timer.record_round_durations(matchmaking_s=matchmaking_s, allreduce_s=result.allreduce_s)
+        self._num_ended_rounds += 1
+        timer.awaits_first_steps &= self._num_ended_rounds < (result.num_axes or 1)  # until it has met each group
         if result.plan is not None:
             timer.groupmate_step_s = result.plan.pace.step_s if self.equal_steps.is_enabled or round.delay else 0.0
         if self._is_auto:

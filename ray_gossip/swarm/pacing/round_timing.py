@@ -16,6 +16,7 @@ QUANTIZED_WAIT_STEPS = 64  # a long wait, because a member that is left out must
 _MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
 _USUAL_LAG = 2  # a peer that has paused or come late, and is further behind, has probably missed those rounds
 _SYNCHRONOUS_S = 5.0  # with a fixed delay, a missing groupmate may be this late
+FIRST_STEP_S = 30.0  # by which the first steps of peers may differ, because they compile and capture
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
 
 
@@ -48,6 +49,7 @@ class RoundTimer:
         self.groupmate_step_s = 0.0  # of the slowest groupmate, if steps wait for it: with equal steps or a delay
         self.is_counting_steps = gossip.seconds is None  # positions are local steps rather than seconds
         self.is_waiting = False  # every step waits for a round
+        self.awaits_first_steps = False  # of the groupmates with which this peer has started
         self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
 
     def start(self, position: float, *, round: int = 0, is_late: bool = False) -> None:
@@ -204,4 +206,5 @@ class RoundTimer:
         if (delay := self._gossip.fixed_delay) is not None:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + (1 + delay) * self.slowest_step_s
         quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
-        return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
+        least_s = FIRST_STEP_S if self.awaits_first_steps else MIN_WAIT_S
+        return min(self._gossip.matchmaking_s or float("inf"), max(least_s, self.interval_s, quantized_s))

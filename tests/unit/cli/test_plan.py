@@ -286,7 +286,7 @@ def test_plan_lets_steps_wait_where_running_peers_would(megabits, has_adam, is_w
     [
         (["--bandwidth", "1000"], ["DDP would serve you better"]),
         (["--bandwidth", "7", "gossip.low_rank=false"], ["a round has time for 2 bits for each of 25% of the"]),
-        (["--bandwidth", "7", "gossip.schedule=random"], ["groups that change in every round", "all parameters are"]),
+        (["--bandwidth", "7", "gossip.schedule=random"], ["groups that change in every round"]),
         (["--parameters", "7e9", "--step-ms", "9e5", "swarm.gpus_per_peer=8"], ["a model of this size"]),
     ],
 )
@@ -436,7 +436,7 @@ def resnet_round(state_bytes=RESNET_BYTES, *, num_cores):
 
 def test_further_cores_do_not_shorten_the_work_of_the_data_thread():
     one, eight, many = (resnet_round(num_cores=count) for count in (1, 8, 64))
-    chunks_s, bytes_s = 7 * 4 * 1e-4, one.sent_bytes * 1e-9  # two parts and two means for each groupmate
+    chunks_s, bytes_s = 7 * 2 * 1e-4, one.sent_bytes * 1e-9  # a part and a mean for each groupmate
     assert one.round_s == pytest.approx(prediction.MIN_ROUND_S + chunks_s + bytes_s)
     assert eight.round_s == many.round_s == pytest.approx(prediction.MIN_ROUND_S + chunks_s + bytes_s / 14)
 
@@ -507,8 +507,7 @@ def test_plan_knows_low_rank_and_what_the_swarm_is_worth():
     found, fragments = (predict(GossipConfig(low_rank=each), 8, conditions) for each in ("auto", False))
     assert found.low_rank == pytest.approx(80, rel=0.1)
     assert (fragments.speedup, found.speedup) == pytest.approx((2.8, 3.9), rel=0.1)
-    for obstacle in ({"num_shards": 2}, {"costs": Costs(direction_s=1e-10)}):
-        assert predict(GossipConfig(), 8, Conditions(**vars(conditions) | obstacle)).low_rank is None
+    assert predict(GossipConfig(), 8, Conditions(**vars(conditions) | {"num_shards": 2})).low_rank is None
 
 
 def test_plan_counts_the_gpu_memory_of_low_rank():

@@ -153,7 +153,7 @@ def test_group_of_slow_peers_learns_of_rounds_from_its_neighbours():
 @pytest.mark.parametrize("equal_steps", [False, slow(True)])
 @simulated
 def test_peers_at_a_gpus_pace_average_at_every_step(is_gpu_shared, equal_steps):
-    training = Training([0.0027] * 4, equal_steps=equal_steps)
+    training = Training([0.0027] * 4, size=2**15, equal_steps=equal_steps)
     gpus = defaultdict(Gpu)
     times = Times(step=2.7, arithmetic=2.6, low_rank=4.9, allreduce=24.0)
     charge_rounds(times, lambda: gpus[is_gpu_shared or threading.get_ident()])
@@ -163,3 +163,19 @@ def test_peers_at_a_gpus_pace_average_at_every_step(is_gpu_shared, equal_steps):
     for trainer in training.trainers:
         paces = {(each.interval_steps, each.staleness_steps) for each in trainer.reports_since(began_s)}
         assert paces in ({(1, 0)}, {(1, 1)})
+
+
+@pytest.mark.parametrize("group_size", [4, slow(2)])
+@simulated
+def test_founders_that_share_the_work_average_from_the_first_step_although_one_compiles(group_size):
+    def script(trainer):
+        trainer.pause(8.0 if trainer.index == 3 else 0.0)
+        for _ in trainer.peer.loader(range(240)).steps(60):
+            trainer.step()
+
+    training = Training([0.003] * 4, script=script, group_size=group_size, equal_steps=None)
+    training.wait_until_all_end()
+    for trainer in training.trainers:
+        assert len(trainer.steps) == pytest.approx(60, abs=10)
+        assert {len(each.group) for each in trainer.reports[:20]} == {group_size}
+        assert max(each.staleness_steps for each in trainer.reports[:20]) == 1

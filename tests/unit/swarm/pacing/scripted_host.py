@@ -152,7 +152,7 @@ class ScriptedHost:
     def is_in_allreduce(self):
         return self.now >= self.sent_at_s + self.late_s
 
-    def record_activity(self):
+    def record_activity(self, for_s=0.0):
         pass
 
     # Its round in flight.

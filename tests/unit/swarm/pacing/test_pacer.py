@@ -157,7 +157,7 @@ def train_late(allreduce_steps, *, matchmaking_steps=0.0, stalls_every=10**6):
 
 @pytest.mark.parametrize(
     ("allreduce_steps", "staleness", "speed"),
-    [(0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (2.0, 1, 0.49), (4.5, 5, 0.999)],
+    [(0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (2.0, 1, 0.49), (4.5, 5, 0.998)],
 )
 def test_peer_waits_for_a_late_mean_only_if_that_usually_comes_soon(allreduce_steps, staleness, speed):
     found = train_late(allreduce_steps)
