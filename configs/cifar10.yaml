@@ -2,9 +2,12 @@
 # ray-gossip train configs/cifar10.yaml
 #
 # Eight peers with one GPU each train a ResNet-18 on CIFAR-10, with the recipe of DeVries and Taylor
-# (github.com/uoguelph-mlrg/Cutout). They report 96.0 % on one GPU; this config has not run on a GPU. Its batch of
-# 8 x 64 is four times theirs, so it has four times their rate, after five epochs of warmup. Their square of 16 pixels
-# may reach beyond the image, and on average covers as much as this one of 14.
+# (github.com/uoguelph-mlrg/Cutout). They report 96.0 % on one GPU. Its batch of 8 x 64 is four times theirs, so it has
+# four times their rate, after five epochs of warmup. Their square of 16 pixels may reach beyond the image, and on
+# average covers as much as this one of 14.
+#
+# On one H200, a single peer with a batch of 512 reached 91.2 % in 55 epochs, on a JPEG copy of the images. Neither all
+# 200 epochs nor eight peers with a round at every step have run on a GPU; see docs/evidence.md.
 #
 # Four GPUs: swarm.num_peers=4 data.batch_size=128
 # One GPU:   swarm.num_peers=4 data.batch_size=128 swarm.gpus_per_peer=0.25

@@ -205,7 +205,7 @@ def check_step_runs_eagerly():
     assert count_step(make_mlp_trainer(train={"loss": "torch.nn.functional:cross_entropy"})).kernels > 60
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(torch.cuda, "mem_get_info", lambda _: (10**6, 10**9))
+        patch.setattr(torch.cuda, "mem_get_info", lambda _: (0, 10**9))  # the gaps of earlier tests may hold this pass
         assert count_step(make_mlp_trainer()).kernels > 60
 
 

@@ -23,6 +23,7 @@ from tests.swarm.test_connections import PATIENT, SIZE, average, connections_of,
 
 def count_as_far(folder, peer_index):
     """Also breaks one connection while it sends, whenever the file `break` appears."""
+    connections.machine_id = lambda: str(peer_index)
     parallel_tcp.FAR_S = 0.0
     channel._DIAL_ROUND_TRIPS = 10**6
     flush = parallel_tcp._Connection.flush

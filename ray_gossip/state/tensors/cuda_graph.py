@@ -54,7 +54,7 @@ class CudaGraph:
                 needed_bytes = self._warm_up(function, inputs)
             torch.cuda.empty_cache()  # no other stream could use the memory of the warm-up
             free_bytes, total_bytes = torch.cuda.mem_get_info(torch.cuda.current_device())
-            if needed_bytes > _MAX_MEMORY_SHARE * min(free_bytes, self._gpu_share * total_bytes):
+            if needed_bytes >= _MAX_MEMORY_SHARE * min(free_bytes, self._gpu_share * total_bytes):
                 return
 
             # The default mode would forbid the peer's other threads to wait for their events meanwhile.

@@ -2,6 +2,7 @@
 
 import itertools
 import threading
+import time
 from collections import defaultdict
 
 import pytest
@@ -179,3 +180,19 @@ def test_founders_that_share_the_work_average_from_the_first_step_although_one_c
         assert len(trainer.steps) == pytest.approx(60, abs=10)
         assert {len(each.group) for each in trainer.reports[:20]} == {group_size}
         assert max(each.staleness_steps for each in trainer.reports[:20]) == 1
+
+
+@pytest.mark.parametrize("group_size", [2, slow(4)])
+@simulated
+def test_slow_arithmetic_of_one_peer_does_not_make_rounds_rarer(group_size):
+    training = Training([0.05] * 4, group_size=group_size)
+    exchange = training.trainers[3].peer.runtime.call_on_rank_zero(lambda client: client.engine.exchange)
+    apply = exchange.apply
+    exchange.apply = lambda result: time.sleep(0.2) or apply(result)
+    training.run(8)
+    began_s = training.now_s
+    training.run(5)
+    for trainer in training.trainers:
+        reports = trainer.reports_since(began_s)
+        assert len(reports) >= 8
+        assert {(each.outcome, each.interval_steps) for each in reports} == {("averaged", 1)}
