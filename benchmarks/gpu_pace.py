@@ -63,7 +63,7 @@ WORKLOADS = {
     "resnet18": Workload(
         11.2e6,
         Times(step=2.7, arithmetic=0.3, low_rank=4.9, allreduce=6.0),
-        Times(step=11.4, arithmetic=2.6, low_rank=4.9, allreduce=24.0),
+        Times(step=2.7, arithmetic=2.6, low_rank=4.9, allreduce=24.0, launches=11.4),
         [100.0],
         "cifar10_cpu.yaml",
         ["train.epochs=4", "optimizer.warmup_steps=200"],
@@ -71,7 +71,7 @@ WORKLOADS = {
     "gpt2": Workload(
         124e6,
         Times(step=29.0, arithmetic=1.5, low_rank=6.7, allreduce=40.0),
-        Times(step=29.0, arithmetic=11.1, low_rank=6.7, allreduce=200.0),
+        Times(step=29.0, arithmetic=11.1, low_rank=6.7, allreduce=140.0),
         [0.1, 1.0, 10.0, 100.0],
         "gpt.yaml",
         ["train.local_steps=null", "train.steps=500", f"data.args.path={topics.__file__}"],
@@ -148,7 +148,9 @@ def train_swarm(config: Config, workload: Workload, times: Times, case: Case) ->
         with ray_gossip.join(trainer.model, config=settings, founders=num_peers, initial_peers=initial_peers) as peer:
             began_at = time.monotonic()
             for indices in peer.loader(range(dataset.num_train), config.data.batch_size).steps(num_steps):
+                launched_at = time.monotonic() + times.launches / 1000
                 own.gpu.work(times.step / 1000)
+                time.sleep(max(0.0, launched_at - time.monotonic()))
                 trainer.batches.set_next_samples(indices.tolist())
                 take_step(trainer, config, step=peer.swarm_progress * num_steps, num_steps=num_steps)
                 reports.extend(peer.step())

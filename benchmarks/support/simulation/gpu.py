@@ -20,10 +20,11 @@ SMALLEST_ALLREDUCE_S = 0.002
 class Times(NamedTuple):
     """Milliseconds on a GPU and its host."""
 
-    step: float
+    step: float  # on the GPU
     arithmetic: float  # encoding and applying stripes
     low_rank: float  # the same in low rank
     allreduce: float  # of four bits for each parameter, if no link limits it
+    launches: float = 0.0  # for which the host launches the kernels of a step
 
 
 class Gpu:
