@@ -121,6 +121,7 @@ class RoundRunner:
         requests = deque[RoundRequest](maxlen=1)  # after a Ctrl-C, the trainer may have replaced one
         self._poller.watch(link.request_event, lambda: requests.append(link.take_request()))
         while True:
+            self._signals.is_in_allreduce = False  # not before the reply, or the trainer could stop waiting for it
             if requests:
                 request = requests.popleft()
                 result = _replaced_error() if self._membership.is_replaced else self.run_round(request)
@@ -368,7 +369,6 @@ class RoundRunner:
 
     def _end_round(self) -> None:
         self._protocol.rounds.end()
-        self._signals.is_in_allreduce = False
         self._poller.stop_expecting()
 
     def _reason_to_skip_round(self, *, is_finite: bool) -> Cause | None:
