@@ -1,14 +1,15 @@
 """Shows how well a swarm with default settings learns at a GPU's pace. It needs no GPU.
 
 In the simulation, a small model learns for real, while its steps, its arithmetic of rounds and its all-reduces take the
-times of a large model on an H200. Links are slower by the ratio of the two models' sizes. Peers have a GPU each, or
-take turns on one. One process that accumulates the batches of all peers stands for DDP.
+times of a large model on an H200; docs/evidence.md says which of them are estimates. Links are slower by the ratio of
+the two models' sizes. Peers have a GPU each, or take turns on one. One process that accumulates the batches of all
+peers stands for DDP.
 
 Targets: with ResNet-18's times, peers average at every step, and end within a point of DDP. With GPT-2's times, no link
 gives a loss that is more than 0.02 above that of a slower one.
 
-    python benchmarks/gpu_pace.py resnet18      needs CIFAR-10; about 15 minutes of one core
-    python benchmarks/gpu_pace.py gpt2          about 5 minutes
+    python benchmarks/gpu_pace.py resnet18      needs CIFAR-10; about 20 minutes of one core
+    python benchmarks/gpu_pace.py gpt2          about 10 minutes
     python benchmarks/gpu_pace.py gpt2 --plain  the times of an eager step, of torch's arithmetic, and of TCP
 """
 
@@ -152,7 +153,7 @@ def train_swarm(config: Config, workload: Workload, times: Times, case: Case) ->
                 own.gpu.work(times.step / 1000)
                 time.sleep(max(0.0, launched_at - time.monotonic()))
                 trainer.batches.set_next_samples(indices.tolist())
-                take_step(trainer, config, step=peer.swarm_progress * num_steps, num_steps=num_steps)
+                take_step(trainer, config, step=(peer.swarm_progress or 0.0) * num_steps, num_steps=num_steps)
                 reports.extend(peer.step())
             return time.monotonic() - began_at
 

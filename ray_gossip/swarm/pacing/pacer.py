@@ -5,7 +5,7 @@
     a fixed delay of k               k steps later          the mean              until the round ends
     auto, and the group agrees       the round's own        the mean              1.5 s, or 4 usual steps and rounds
     a fixed interval, equal steps    the next round's       the mean              until the round ends
-    a fixed interval, or equal steps the next round's       a running all-reduce  twice its usual duration, with auto at least 80 ms
+    a fixed interval, or equal steps the next round's       a running all-reduce  twice its usual time; auto: 80 ms
     auto, the founders' first round  the next one           the mean              30 s, if they share the work
     auto                             the next one           the mean              about 4 steps, and at least 80 ms
 
