@@ -123,8 +123,8 @@ class GossipConfig(Section):
     between two rounds than slow ones."""
     delay: Annotated[Count | None, _PER_PEER] = None
     """Applies each mean exactly this many local steps after its round began, and waits if it is not there. At most
-    `steps`. 0 gives Local SGD. Unset: when it arrives. With equal steps and a number in `steps` and here, a run
-    repeats bit for bit."""
+    `steps`. 0 gives Local SGD. Unset: when it arrives, which with steps=auto is usually within a step. With equal steps
+    and a number in `steps` and here, a run repeats bit for bit."""
     equal_steps: Annotated[bool | Literal["if_auto"] | None, _PER_PEER] = None
     """Fast peers wait for slow ones, to stay at the same step, as under DDP. Unset: among the initial peers and their
     replacements, unless they train on shared work, or seconds, matchmaking_s or schedule=hivemind is set. Set false

@@ -1,4 +1,6 @@
-"""Picks a peer's device, reads from it late, and times it. Only this module and `host_link.py` talk to an accelerator.
+"""Picks a peer's device, reads from it late, and times it.
+
+Only this module, `host_link.py` and `cuda_graph.py` talk to an accelerator.
 
 It asks torch for the accelerator's module, so CUDA, ROCm, XPU and backends outside of torch are all the same to it.
 """
