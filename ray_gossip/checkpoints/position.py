@@ -122,7 +122,7 @@ class BlockSet(NamedTuple):
 
 @dataclass
 class Position:
-    """The samples that are known to be done. They only grow, so peers can merge their positions in any order."""
+    """The samples that are known to be done. `add` gives the same result in any order."""
 
     layout: EpochLayout
     first: int = 0  # the first block that is not done
@@ -176,9 +176,14 @@ class Position:
 
     def reopen(self, block: int, sample: int) -> None:
         """Takes back the part of a block that begins with this sample."""
-        self.done = (self.done | BlockSet.between(block, self.first)) - BlockSet(block, 1)
-        self.first = min(self.first, block)
+        self.reopen_blocks(BlockSet(block, 1))
         self.reached[block] = sample
+
+    def reopen_blocks(self, blocks: BlockSet) -> None:
+        lowest = next(blocks.ascending(), self.first)
+        self.done = (self.done | BlockSet.between(lowest, self.first)) - blocks
+        self.first = min(self.first, lowest)
+        self.reached = {block: sample for block, sample in self.reached.items() if not blocks.has(block)}
 
 
 _SavedSet = tuple[Count, str]

@@ -178,6 +178,8 @@ class RankZeroRuntime(PeerRuntime):
             self.swarm_client.engine.set_share("shared")
         self.swarm_client.work.count_step(is_reported=self._counts_samples)
         self._warn_of_restarted_schedule()
+        if self.swarm_client.speed_meter.count_step():
+            self.swarm_client.speed_meter.measure(self.samples, compute_s=self.swarm_client.compute_timer.recent_s)
 
         data_wait = self.state.data_waits.take_record(self.peer_index)
         if data_wait is not None:

@@ -105,6 +105,8 @@ class StderrReporter:
 
 def _final_round_warnings(final: FinalResult, *, has_met: bool, how_to_meet: str) -> list[str]:
     silent = [final.vanished_peers_warning] if final.vanished_peers else []
+    if final.is_early:
+        return ["it leaves while other peers still train, so its model is not the swarm's result"]
     if final.outcome == "averaged":
         return [*([f"the final average lacks some of the swarm: {final.cause}"] if final.cause else []), *silent]
     if not (has_met or final.vanished_peers or cause_codes(final.causes) != {Code.NO_OTHERS}):

@@ -38,6 +38,7 @@ from ray_gossip.swarm.pacing import equal_steps
 from ray_gossip.swarm.pacing.pace_notices import PaceNotices
 from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.swarm.pacing.slow_links import SlowLinkNotice
+from ray_gossip.swarm.pacing.speeds import SpeedMeter
 from ray_gossip.system.outages import OUTAGE_S
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state.swarm_state import without_sketches
@@ -96,11 +97,13 @@ class SwarmClient:
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
         self._missed_final = set[int | None]()  # the indices of peers without which the final average has ended
+        self._has_left_early = False
         self.saving_notices: SavingNotices | None = None  # for the peers of one torch job
         self._emulate = config.emulate
         self.compute_timer = ComputeTimer(
             slowdown=config.emulate.value_of_peer("slowdown", network.identity.peer_index)
         )
+        self.speed_meter = SpeedMeter(lambda speed: network.update_record(speed=speed))
         self.training_clock = TrainingClock(self.compute_timer)
         self._link_check = LinkCheck(config.emulate, self.output.notifier)
 
@@ -133,6 +136,8 @@ class SwarmClient:
     def is_leader(self) -> bool:
         """Whether this is the first peer that is alive or has finished. After a final average, it must hold that."""
         own, view = self.engine.peer_index, self.network.view
+        if self._has_left_early:
+            return False
         if (result := view.final_mean) is not None:
             # The records of some holders may not have arrived yet.
             pending = {each.peer_index for each in view.members if each.mean and not each.left} - self._missed_final
@@ -166,6 +171,12 @@ class SwarmClient:
         if self._session is not None:
             options["on_end"] = self._session.report_progress
         self._work = PeerWork(self._sharing_thread.sharing, **options)
+        self._follow_model()
+
+    def _follow_model(self) -> None:
+        """Tells the shared work which of this peer's training the rounds have carried or dropped."""
+        if self.pacer is not None and self._work is not None:
+            self._work.sharing.follow_model(self.pacer.lag.time.take_held_training())
 
     def stop_sampling(self) -> None:
         """Hands over what is done and what is left, so that no sample is lost or repeated."""
@@ -246,6 +257,7 @@ class SwarmClient:
         local_step = rejoin_if_not_loaded(self.engine, local_step, reports)
         if isinstance(self.engine, GossipEngine):
             local_step = self.engine.skip_missed_steps(local_step)
+        self._follow_model()
         self.forward_reports(reports)
         if self.saving_notices is not None:
             self.saving_notices.record_step(reports, is_leader=self.is_leader)
@@ -260,6 +272,7 @@ class SwarmClient:
     def restore_from_peer(self, local_step: int, why: str) -> None:
         """Takes over the model of another peer, because this one has diverged. Raises DivergedError."""
         self.forward_reports(self.engine.restore_from_peer(local_step, why))
+        self._follow_model()
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> None:
         """Waits for the round in flight and applies its result. For after the last local step."""
@@ -267,6 +280,8 @@ class SwarmClient:
             self._report_progress(self._session)
         with self.training_clock.count_after_last_step():
             self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
+        if self.swarm_progress != 1:  # otherwise no loop would take what it returns
+            self._follow_model()
         if self.pacer is not None:
             self.pacer.stop()
 
@@ -299,14 +314,16 @@ class SwarmClient:
         training = {member.peer_index for member in self.network.view.training} - {self.network.identity.peer_index}
         if training and self._session is None:  # the wait would look like a hang
             wait_s = self.engine.final_wait_s
+            key = "swarm.final_s" if wait_s == self.engine.swarm.final_s else "gossip.max_pause_s"
             self.output.notifier.say(
                 "waiting_to_finish",
-                f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)",
+                f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s ({key})",
             )
-        self.engine.has_finished_shared_work = self.swarm_progress == 1
+        self.engine.is_work_left = None if self.swarm_progress is None else self.swarm_progress < 1
         with self.training_clock.count_after_last_step():
             final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent
+        self._has_left_early = final.is_early
         self._missed_final = {cause.peer_index for cause in final.causes if cause.code != Code.FAR_OUT}
         self.forward_reports(final.reports)
         self._explain_final_average(final)

@@ -1,8 +1,8 @@
 """Decides whose model counts: in rounds, in the final average, in exports and in resumes.
 
-The *worth* of a model is the time for which peers were awake and training it, summed over these peers. That is what the
-user has paid for. Counting members instead would fail if most of them have slept, and counting steps would favour a
-lone peer, which waits for no link.
+The *worth* of a model is the computation that the user has paid for: the time for which peers were awake and training
+it, each at its speed relative to the fastest. Counting members instead would fail if most of them have slept or are
+slow, and counting steps would favour a lone peer, which waits for no link.
 
 Models have *parted* if their peers have lost contact since they last averaged. Then the one of lower worth is
 *outdated*, unless the two are nearly equal. Within one history, a model is outdated if its *age* lags too far behind:

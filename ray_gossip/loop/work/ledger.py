@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ray_gossip.checkpoints.position import BlockSet, Position
+from ray_gossip.loop.work.returns import MAX_AGE, ReturnedBlocks, TrainedBlocks
 
 # The most blocks by which a peer may run ahead of the first unfinished one; it bounds the size of a note.
 WINDOW = 100_000
@@ -92,6 +93,10 @@ class Ledger:
     position: Position
     own_blocks: BlockSet = field(default_factory=BlockSet)  # that this peer has done lately
     own_parts: dict[int, int] = field(default_factory=dict)  # the same for `Position.reached`
+    trained: TrainedBlocks = field(default_factory=TrainedBlocks)
+    unshared_by: dict[str, BlockSet] = field(default_factory=dict)  # by peer id, as its latest note has said
+    orphaned: BlockSet = field(default_factory=BlockSet)  # the same of peers that train no more
+    returned: ReturnedBlocks = field(default_factory=ReturnedBlocks)
     pieces: dict[int, Piece] = field(default_factory=dict)  # by block: taken, and not done
     taken: BlockSet = field(default_factory=BlockSet)  # the blocks of `pieces`
     borrowed: BlockSet = field(default_factory=BlockSet)  # not taken yet
@@ -133,6 +138,12 @@ class Ledger:
         return self.position.layout.block_start(self.position.first + WINDOW)
 
     @property
+    def returnable(self) -> BlockSet:
+        """The blocks that can still return to the queue."""
+        oldest = max(0, self.position.first - MAX_AGE)
+        return BlockSet.between(oldest, oldest + WINDOW)
+
+    @property
     def num_done(self) -> int:
         return self.position.count(self.window_end)
 
@@ -164,8 +175,15 @@ class Ledger:
             block: stop for block, stop in (self.own_parts | parts).items() if not self.position.is_done(block)
         }
 
+    def disown(self, blocks: BlockSet) -> None:
+        """Records that this peer's model has lost its training on these blocks."""
+        self.own_blocks -= blocks
+        self.own_parts = {block: stop for block, stop in self.own_parts.items() if not blocks.has(block)}
+        self.drop(blocks)
+
     def forget_done_blocks(self) -> None:
         first, done = self.position.first, self.position.done
+        self.returned.blocks = self.returned.blocks.without_below(first) - done
         self.drop(self.taken - (self.taken.without_below(first) - done))
         self.taken = self.taken.without_below(first)
         self.borrowed = self.borrowed.without_below(first) - done

@@ -9,15 +9,15 @@ import msgpack
 from pydantic import Field, TypeAdapter
 
 from ray_gossip.checkpoints.position import Count, EpochLayout
-from ray_gossip.loop.work.ledger import (
-    WINDOW,
-)
+from ray_gossip.loop.work.ledger import WINDOW
+from ray_gossip.loop.work.returns import NUM_COUNTERS
 from ray_gossip.swarm.protocol.members import PeerId
 
 TICK_S = 0.25  # between two notes that spread the position
-_MAX_NOTE_BYTES = 2**17  # before compression; a valid note has less than half of that
+_MAX_NOTE_BYTES = 2**17  # before compression; a valid note has about half of that
 MAX_LISTED = 64  # partly done blocks, and silent peers, in one note
 _Blocks = tuple[Count, Annotated[bytes, Field(max_length=WINDOW // 8 + 1)]]
+_Counter = tuple[Annotated[int, Field(ge=0, lt=NUM_COUNTERS)], Count]
 _Number = Annotated[float, Field(allow_inf_nan=False)]
 
 
@@ -42,6 +42,9 @@ class Note(NamedTuple):
     asked_at: _Number | None = None  # asks for an answer; the time by the sender's clock
     answers: _Number | None = None  # repeats `asked_at`
     wanted: tuple[Count, Count, Count] | None = None  # a loan: from and up to which sample, and the number of blocks
+    unshared: _Blocks = (0, b"")  # whose training only the sender's model holds
+    returned: _Blocks = (0, b"")  # see `ReturnedBlocks`
+    return_counters: Annotated[tuple[_Counter, ...], Field(max_length=NUM_COUNTERS)] = ()
 
     def to_bytes(self) -> bytes:
         return zlib.compress(msgpack.packb(self), 1)  # the sets of blocks have long runs of equal bits

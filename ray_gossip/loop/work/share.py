@@ -8,7 +8,7 @@ from dataclasses import replace
 from numbers import Integral, Real
 from typing import Any
 
-from ray_gossip.checkpoints.position import NO_POSITION, EpochLayout, SavedPosition
+from ray_gossip.checkpoints.position import NO_POSITION, BlockSet, EpochLayout, SavedPosition
 from ray_gossip.errors import UserError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import SampleCounts
@@ -99,6 +99,7 @@ class Share:
         num_left = sum(max(0, min(span.stop, piece.stop) - piece.start) for piece in self._remainders)
         known = self.sharing.num_done(self.ledger, span.stop)
         if not span or max(known - num_left, self.ledger.left_until) >= span.stop:
+            self._progress = 1.0
             return 1.0
         done = min(max(known, self.ledger.estimate) - num_left, span.stop - 1)
         self._progress = max(self._progress, (done - span.start) / len(span))
@@ -141,6 +142,7 @@ class Share:
     def finish(self, reached: Sequence[tuple[Piece, int]], *, num_samples: int) -> None:
         """See `WorkSharing.finish`."""
         self._num_trained += num_samples
+        self.sharing.record_training(self.ledger, BlockSet.of(piece.block for piece, _ in reached))
         self.sharing.finish(self.ledger, reached, num_samples=num_samples)
 
     def skip_unreadable(self, reached: Sequence[tuple[Piece, int]], *, num_samples: int, error: str) -> None:

@@ -9,6 +9,8 @@
 6. A member that answers no note for long owns no blocks from then on. It may still borrow them.
 7. A peer gives back the blocks that its loop will not reach. It counts these returns, and a loan is valid only for the
    count at which it was made, so a late note cannot revive it.
+8. A block stays done only while a model of the swarm holds its training. A peer that drops its training returns those
+   blocks to the queue. It also names the blocks that no round has carried yet, which the others return if it is gone.
 
 Peers exchange one kind of message, the *note*. Every note repeats all that its receiver needs, so notes may be lost,
 delayed or reordered. `checkpoints/position.py` defines blocks, and the line of samples.
@@ -39,6 +41,8 @@ from ray_gossip.loop.work.ledger import (
 )
 from ray_gossip.loop.work.notes import MAX_LISTED, TICK_S, Note
 from ray_gossip.loop.work.owners import FREEZE_S, BlockOwners
+from ray_gossip.loop.work.returns import MAX_AGE
+from ray_gossip.swarm.pacing.training_time import HeldTraining
 from ray_gossip.swarm.protocol.members import Member, MembershipView
 
 _LOAN_S = 0.5  # the work in one loan, and the wait for it; the peers end about this far apart
@@ -97,6 +101,8 @@ class WorkSharing:
         self._round_trips_s = deque[float](maxlen=8)
         self._started_at = clock()
         self._has_stopped = False
+        self._held: HeldTraining | None = None  # None: no round can lose a step
+        self._finished_at: dict[str, float] = {}  # by peer id: when this peer has seen that a member trains no more
 
         self._update_members()
         if is_first_start or not self._owners.others:
@@ -264,6 +270,23 @@ class WorkSharing:
             ledger.changed_at = self.clock()
             ledger.step_times.append(self.clock())
 
+    def record_training(self, ledger: Ledger, blocks: BlockSet) -> None:
+        """Records that the latest steps have trained on these blocks."""
+        if self._held is not None and blocks:
+            with self._lock:
+                ledger.trained.add(blocks, lap_ms=self._held.lap_ms, oldest=ledger.position.first - MAX_AGE)
+
+    def follow_model(self, held: HeldTraining) -> None:
+        """Records what rounds have done with this peer's training, and returns the blocks of any that was dropped."""
+        self._held = held
+        if held.dropped_from_ms is None:
+            return
+        with self._lock:
+            for ledger in self._ledgers.values():
+                dropped = ledger.trained.pop_since(held.dropped_from_ms)
+                ledger.disown(dropped)
+                self._return_to_queue(ledger, dropped)
+
     def release(self, ledger: Ledger, *, keep: Sequence[Piece] = ()) -> None:
         """Lets go of the blocks that this peer holds, so that any peer can take them, and tells their owners."""
         with self._lock:
@@ -327,6 +350,7 @@ class WorkSharing:
             for ledger in self._ledgers.values():
                 ledger.forget_done_blocks()
                 ledger.expire_offers(now)
+                self._find_orphaned_blocks(ledger)
                 self._skip_given_up_blocks(ledger)
 
                 # Notes cannot list the partly done blocks of a large swarm.
@@ -372,6 +396,8 @@ class WorkSharing:
             ledger = self._add_ledger(note.number, note.layout, note) if ledger is None else ledger
             self._merge_position(ledger, note)
             self._merge_loans(ledger, sender, note)
+            if sender in ledger.unshared_by or not note.has_stopped:  # or the same blocks would be orphaned again
+                ledger.unshared_by[sender] = ledger.returnable & BlockSet.from_bytes(*note.unshared)
 
             if note.asked_at is not None or (sender in self._owners.excluded and not note.excluded):
                 self._send(ledger, sender, answers=note.asked_at)
@@ -384,7 +410,15 @@ class WorkSharing:
         self._owners.exclude(note.excluded)
         window = BlockSet.between(note.first, note.first + WINDOW)
         reached = [(block, sample) for block, sample in note.reached if 0 <= block - note.first < WINDOW]
-        self._add_done(ledger, note.first, window & BlockSet.from_bytes(*note.done), reached)
+        returned = ledger.returnable & BlockSet.from_bytes(*note.returned)
+        disputed = ledger.returned.merge(returned, dict(note.return_counters))
+
+        is_new = ledger.position.add(note.first, window & BlockSet.from_bytes(*note.done), reached)
+        if disputed:
+            self._reopen(ledger, disputed)
+        if is_new or disputed:
+            ledger.changed_at = self.clock()
+        ledger.forget_done_blocks()
         ledger.estimate = max(ledger.num_done, (ledger.estimate + note.estimate) / 2)
 
     def _merge_loans(self, ledger: Ledger, sender: str, note: Note) -> None:
@@ -422,6 +456,31 @@ class WorkSharing:
         if not loan.blocks:
             del ledger.loans[sender]
 
+    # Lost training
+
+    def _find_orphaned_blocks(self, ledger: Ledger) -> None:
+        """Collects the unshared blocks of peers that are gone, or whose model is too old for the final average soon."""
+        finished = {member.peer_id for member in self._current_view().present if member.is_done}
+        self._finished_at = {peer_id: self._finished_at.get(peer_id, self.clock()) for peer_id in finished}
+        for peer_id in [*ledger.unshared_by]:
+            is_left_behind = self.clock() > self._finished_at.get(peer_id, math.inf) + self.freeze_s
+            if is_left_behind or peer_id not in self._owners.others:
+                ledger.orphaned |= ledger.unshared_by.pop(peer_id)
+
+    def _return_to_queue(self, ledger: Ledger, blocks: BlockSet) -> None:
+        first_wanted = ledger.position.layout.block_of(ledger.left_until)
+        if blocks := (ledger.returnable & blocks).without_below(first_wanted):
+            ledger.returned.add(blocks, peer_index=self.peer_index)
+            self._reopen(ledger, blocks)
+            ledger.changed_at = self.clock()
+            ledger.forget_done_blocks()
+
+    def _reopen(self, ledger: Ledger, blocks: BlockSet) -> None:
+        """Takes back all but those on which this peer's model has trained, as both sides of a partition do."""
+        ledger.position.reopen_blocks(blocks)
+        if not self._has_stopped:
+            ledger.position.add(0, ledger.own_blocks, ledger.own_parts.items())
+
     # Taking blocks
 
     def _take_or_borrow(self, ledger: Ledger, start: int, stop: int, max_loan: float) -> Piece | None:
@@ -446,6 +505,11 @@ class WorkSharing:
             self._update_members()
             self._check_can_sample(ledger)
             self._note_activity(ledger)
+            # When the work is done, peers finish too, but their training goes into the final average.
+            if ledger.orphaned and ledger.position.remaining(start, stop):
+                self._return_to_queue(ledger, ledger.orphaned)
+                ledger.orphaned = BlockSet()
+
             # Borrowed blocks come first, because no other peer can take them over.
             borrowed = ledger.borrowed and ledger.position.remaining(start, stop) & ledger.borrowed
             if not (blocks := borrowed or self._free_own_blocks(ledger, start, stop)):
@@ -559,6 +623,7 @@ class WorkSharing:
         lent = window & loan.blocks if loan is not None and self.clock() < loan.expires_at else BlockSet()
         reached = self._sample([*position.reached.items()])
         reached.sort(key=lambda part: not (part[0] in ledger.own_parts or lent.has(part[0])))
+        unshared = BlockSet() if self._held is None else ledger.trained.since(self._held.unshared_from_ms)
 
         note = Note(
             number=ledger.number,
@@ -577,6 +642,9 @@ class WorkSharing:
             num_returns=ledger.num_returns,
             lent_at_returns=0 if loan is None else loan.num_returns,
             excluded=tuple(self._sample(sorted(self._owners.excluded), MAX_LISTED)),
+            unshared=(unshared.without_below(position.first - MAX_AGE) & ledger.returnable).to_bytes(),
+            returned=(window & ledger.returned.blocks).to_bytes(),
+            return_counters=tuple(ledger.returned.counters.items()),
             **fields,
         )
         self._send_bytes(peer_id, note.to_bytes())

@@ -265,6 +265,7 @@ class GossipEngine(PeerEngine):
         return self.gain_control.saved_state() | self.exchange.averaging_state()
 
     def _on_model(self, model: StateTransfer) -> None:
+        self.pacer.lag.time.record_lost_training(present=self.network.view.find_training)
         self.load_averaging_state(model.averaging_state)
         self._references.record_download(model)
         self.pacer.lag.set_worth(model.origin.worth, model.local_step)
@@ -333,7 +334,7 @@ class GossipEngine(PeerEngine):
         return self.pacer.lag.final_worth(
             local_step,
             usual_step_s=self.pacer.timer.usual_step_s,
-            has_shared_work=self.has_finished_shared_work,
+            has_shared_work=self.is_work_left is False,
             is_guest=self._is_guest,
         )
 

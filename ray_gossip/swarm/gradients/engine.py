@@ -43,6 +43,7 @@ from ray_gossip.swarm.joining.snapshot import MemoryBudget, SharedReference, Sna
 from ray_gossip.swarm.link.ipc import FailedDownload, ModelRequest, StateTransfer
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.round_link import RoundRequest
+from ray_gossip.swarm.pacing.speeds import RelativeSpeeds
 from ray_gossip.swarm.pacing.training_time import TrainingTime
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
@@ -111,6 +112,7 @@ class GradientEngine(PeerEngine):
 
         self.history = History()
         self._time = TrainingTime(time.monotonic, self._notifier)
+        self._speeds = RelativeSpeeds()
         self._num_passes = 0  # which `_time` counts as steps
         self._step_s: float = 0.0  # of the latest backward pass, with its round
         self._joined_with: StateTransfer | None = None  # until the first backward pass
@@ -144,7 +146,8 @@ class GradientEngine(PeerEngine):
             self._wait_for_result(local_step)
         began_at, taken_step = time.monotonic(), None
         self._num_passes += 1
-        trained_ms = self._time.end_lap(self._num_passes, compute_s=compute_s)
+        self._speeds.update(self.network.view)
+        trained_ms = round(self._speeds.of(self.peer_index) * self._time.end_lap(self._num_passes, compute_s=compute_s))
         begins_iteration = self._script.begin_round(self._model) or self._step_began_in is None  # or no step counts
         if (model := self._joined_with) is not None:  # since then, the script may have built its optimizers
             taken_step = local_step = self._load_model(model, local_step)

@@ -48,6 +48,7 @@ class PeerEngine(ABC):
         network: already opened for the shape of the state.
 
     Attributes:
+        is_work_left: of the shared work, when this peer has finished. None if the peers share none.
         is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
         weight_loads: set for a user's loop, which may load weights at any time.
         first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
@@ -73,7 +74,7 @@ class PeerEngine(ABC):
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
 
-        self.has_finished_shared_work = False
+        self.is_work_left: bool | None = None
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
@@ -144,6 +145,9 @@ class PeerEngine(ABC):
         deadline = time.monotonic() + self.final_wait_s
         worth = self.final_worth(local_step)
         had_others = len(self.network.view.present) > 1
+        # A driver's peers have waited for each other, so whoever still trains is a guest.
+        is_of_driver = self._swarm_settings.has_driver and self.peer_index < self._swarm_settings.num_peers
+        is_work_left = False if is_of_driver else self.is_work_left
         self._announce_end(local_step)
         while True:
             self.network.wait_for_restart(self.swarm.start_s)
@@ -151,7 +155,12 @@ class PeerEngine(ABC):
             reference, basis = self._write_final_reference(local_step)
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
                 averaging = self.network.call(
-                    Commands.final_average, wait_s=wait_s, worth=worth, reference=reference, basis=basis
+                    Commands.final_average,
+                    wait_s=wait_s,
+                    is_work_left=is_work_left,
+                    worth=worth,
+                    reference=reference,
+                    basis=basis,
                 )
                 final = self.network.wait(averaging)
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))

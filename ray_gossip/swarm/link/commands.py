@@ -60,7 +60,13 @@ class Commands(Protocol):
         """Returns whether the missed rounds reach up to the latest."""
 
     async def final_average(
-        self, *, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
+        self,
+        *,
+        wait_s: float,
+        is_work_left: bool | None,
+        worth: FinalWorth,
+        reference: ReferenceVersion,
+        basis: BasisSource,
     ) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
 

@@ -242,9 +242,16 @@ class NetworkServer(Commands):
         return self._catch_up.is_current
 
     async def final_average(
-        self, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
+        self,
+        wait_s: float,
+        is_work_left: bool | None,
+        worth: FinalWorth,
+        reference: ReferenceVersion,
+        basis: BasisSource,
     ) -> FinalResult:
-        result = await self._rounds.run_final_average(wait_s=wait_s, worth=worth, reference=reference, basis=basis)
+        result = await self._rounds.run_final_average(
+            wait_s=wait_s, is_work_left=is_work_left, worth=worth, reference=reference, basis=basis
+        )
         await self._connections.drain(within_s=self._config.gossip.allreduce_s)
         return result
 

@@ -533,7 +533,13 @@ class RoundRunner:
     # ---- the final average ----------------------------------------------------------------------------------------
 
     async def run_final_average(
-        self, *, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
+        self,
+        *,
+        wait_s: float,
+        is_work_left: bool | None,
+        worth: FinalWorth,
+        reference: ReferenceVersion,
+        basis: BasisSource,
     ) -> FinalResult:
         """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean.
 
@@ -558,7 +564,9 @@ class RoundRunner:
         with self._lock:
             transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
             model = PartialMean(0, 1, 0, self._membership.own.generation, worth, digest, reference)
-            final = self._protocol.begin_final_average(model, wait_s=wait_s, transfer_s=transfer_s)
+            final = self._protocol.begin_final_average(
+                model, wait_s=wait_s, transfer_s=transfer_s, is_work_left=is_work_left
+            )
             if not is_finite:
                 final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
 
@@ -576,7 +584,7 @@ class RoundRunner:
                     final.set_reference(reference)
         await self.call(self._poller.stop_expecting)
         await self._messenger.flush(within_s=ANSWER_S / 2)  # the others wait for the news of this peer's departure
-        outcome, causes, had_others = final.result
+        outcome, causes, had_others, is_early = final.result
         has_mean = outcome in OUTCOMES_WITH_MEAN
         # Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy.
         parameters = (self._memory.mean if has_mean else snapshot)[: self._layout.num_parameters].numpy()
@@ -585,6 +593,7 @@ class RoundRunner:
             outcome=outcome,
             causes=(*causes, *outliers),
             agreed=has_mean or (outcome == "alone" and not had_others),
+            is_early=is_early,
             vanished_peers=tuple(member.name for member in self._membership.vanished),
             outdated_peers=final.outdated_peers if has_mean else {},
             bytes_sent=self._bytes_sent,

@@ -1,8 +1,8 @@
 """Keeps the worth of a peer's model, by which it counts in rounds and in the final average (`mixing/worth.py`).
 
-Each peer adds its own time once for each member that it reaches, because their training flows into its model too, also
-through other groups. If all are one group, only those of its latest round count. In smaller groups, none counts after a
-round that has failed or stalled. An outdated model has the weight 0, and moves all the way to the mean.
+Each peer adds its own time at the speed of each member that it reaches, because their training flows into its model
+too, also through other groups. If all are one group, only those of its latest round count. In smaller groups, none
+counts after a round that has failed or stalled. An outdated model has the weight 0, and moves all the way to the mean.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from ray_gossip.events.causes import Code, cause_codes, peer_indices_in_causes
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.mixing.worth import NO_MAX_LAG, PARTED_MAX_LAG, Worth
 from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.pacing.speeds import RelativeSpeeds
 from ray_gossip.swarm.pacing.training_time import TrainingTime
 from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
 
@@ -39,7 +40,8 @@ class LagTracker:
         is_downloaded: the model is another peer's, and has not been up to date in a round yet.
     """
 
-    def __init__(self, clock: Callable[[], float], notifier: Notifier) -> None:
+    def __init__(self, clock: Callable[[], float], notifier: Notifier, *, peer_index: int = 0) -> None:
+        self._peer_index = peer_index
         self.time = TrainingTime(clock, notifier)
         self.is_downloaded = False
         self._was_left_out = False  # of a round, since its model was last up to date
@@ -50,8 +52,10 @@ class LagTracker:
         self._view = MembershipView()
         self._is_sitting_out = False
         self._num_reached = 1  # members that it has not lost, including this peer
-        self._num_trainers = 1  # of its model, the same
-        self._max_trainers: int | None = None  # as far as the latest round shows
+        self._speeds = RelativeSpeeds()
+        self._trainers: Collection[int] | None = None  # of its model, as far as the latest round shows. None: all
+        self._trainers_speed = 1.0  # the sum over those that it reaches
+        self._mean_speed = 1.0  # of these
 
         # Of its model:
         self._trained_ms = 0  # until the latest lap
@@ -78,10 +82,10 @@ class LagTracker:
         num_others = max(1, min(len(self._view.training) - 1, self._num_reached))
         num_steps = max(1.0, _PARTED_LAG_ROUNDS * self._interval_steps / PARTED_MAX_LAG)  # rare rounds allow more
         return Worth(
-            trained_ms=self._trained_ms + self._num_trainers * self.time.running_lap_ms(local_step),
+            trained_ms=self._trained_ms + round(self._trainers_speed * self.time.running_lap_ms(local_step)),
             age=self.age(local_step),
             parted_at_ms=self._parted_at_ms,
-            step_ms=min(_MAX_MS, round(1000 * num_others * num_steps * self.time.step_s)),
+            step_ms=min(_MAX_MS, round(1000 * num_others * self._mean_speed * num_steps * self.time.step_s)),
             max_lag=max_lag,
         )
 
@@ -164,12 +168,30 @@ class LagTracker:
         view = self._view
         num_lost = sum(view.find_training(index) is not None for index in self.time.lost_members)
         self._num_reached = max(1, len(view.training) - view.num_sitting_out - num_lost)
-        self._num_trainers = min(self._num_reached, self._max_trainers or self._num_reached)
+        num_trainers = min(self._num_reached, len(self._trainers or ()) or self._num_reached)
         if self._is_sitting_out or self.is_taking_mean:  # no other peer will get its training
-            self._num_trainers = 1
+            num_trainers = 1
         if self.is_downloaded:  # it has met none of the members yet, and they may be dead
-            self._num_trainers = 1
-        self._trained_ms += self._num_trainers * self.time.end_lap(local_step, compute_s=compute_s)
+            num_trainers = 1
+
+        self._trainers_speed = self._sum_speeds(num_trainers)
+        self._mean_speed = self._trainers_speed / num_trainers
+        self._trained_ms += round(self._trainers_speed * self.time.end_lap(local_step, compute_s=compute_s))
+
+    def _sum_speeds(self, num_trainers: int) -> float:
+        """Returns the speed of this peer and of the others that train its model."""
+        self._speeds.update(self._view)
+        slow = [
+            speed
+            for index, speed in self._speeds.of_slow_members.items()
+            if index != self._peer_index and self._is_trainer(index)
+        ][: num_trainers - 1]
+        return self._speeds.of(self._peer_index) + sum(slow) + (num_trainers - 1 - len(slow))
+
+    def _is_trainer(self, peer_index: int) -> bool:
+        member = self._view.find_training(peer_index)
+        is_reached = member is not None and not member.is_sitting_out and peer_index not in self.time.lost_members
+        return is_reached and (not self._trainers or peer_index in self._trainers)
 
     def begin_round(self, round: int) -> None:
         self._was_left_out |= round > self._next_round
@@ -199,9 +221,9 @@ class LagTracker:
         has_failed = result.outcome != "averaged" and Code.SCHEDULED_ALONE not in cause_codes(result.causes)
         has_stalled = waiting_steps > max(PARTED_MAX_LAG, _SHORT_LAG_ROUNDS * interval_steps)
         if result.num_axes == 1:  # all peers are one group
-            self._max_trainers = len(result.group)
+            self._trainers = result.group
         else:
-            self._max_trainers = 1 if has_failed or has_stalled else None
+            self._trainers = (self._peer_index,) if has_failed or has_stalled else None
         if result.outcome == "averaged":
             # If it is outdated so soon after a mean, the other members of that mean are outdated too.
             has_just_averaged = self._round >= max(0, result.round - _PARTED_LAG_ROUNDS)
@@ -237,10 +259,10 @@ class LagTracker:
         """An outdated model keeps its own worth until it has got enough of the mean."""
         assert result.plan is not None
         agreed, worth = result.plan.format, result.plan.worth
+        min_share = 0.0 if agreed.is_striped else _MIN_SHARE
         if result.is_behind:
             self.time.drop(present=self._view.find_training)
-            share = agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS)
-            self._taken_share += share if agreed.is_striped else max(share, _MIN_SHARE)
+            self._taken_share += max(min_share, agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS))
             if round(self._taken_share, 9) < 1:
                 return
         elif self.is_taking_mean and min(each.lag_behind(self._best) for each in (worth, self.worth(local_step))) > 0:
@@ -248,7 +270,8 @@ class LagTracker:
 
         if not result.is_only_sender:  # the model of a listener may still outdate this one
             is_complete = len(result.group) >= len(self._view.training) and agreed.share == 1 and agreed.is_striped
-            self.time.record_mean(result.group, is_complete=is_complete, present=self._view.find_training)
+            share = max(min_share, agreed.share)
+            self.time.record_mean(result.group, share=share, is_complete=is_complete, present=self._view.find_training)
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
         self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)

@@ -36,10 +36,10 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.pacing.auto_pace import AutoPace
 from ray_gossip.swarm.pacing.equal_steps import FIRST_QUESTION_S, EqualSteps, GroupmateWatch
 from ray_gossip.swarm.pacing.lag import LagTracker
-from ray_gossip.swarm.pacing.round_timing import FIRST_STEP_S, RoundTimer
+from ray_gossip.swarm.pacing.round_timing import RoundTimer
 from ray_gossip.swarm.pacing.stopwatch import TrainerStopwatch
 from ray_gossip.swarm.protocol.group_formation import Lateness
-from ray_gossip.swarm.protocol.members import Member
+from ray_gossip.swarm.protocol.members import FIRST_STEP_S, Member
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
@@ -121,7 +121,7 @@ class Pacer:
         self._is_auto = gossip.has_auto_interval
         self.timer = RoundTimer(gossip, position=0.0)
         self.stopwatch = TrainerStopwatch(network.signals, self.timer)
-        self.lag = LagTracker(time.monotonic, self._notifier)
+        self.lag = LagTracker(time.monotonic, self._notifier, peer_index=network.own_member.peer_index)
         self.equal_steps = EqualSteps(gossip, network, self.timer, self.stopwatch, count_collectives)
         self._auto = AutoPace(config, self.timer, planner, needs_gain)
         self.share: WorkShare = "open"

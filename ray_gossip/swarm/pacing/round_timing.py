@@ -8,6 +8,7 @@ from collections import deque
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Causes, Code, cause_codes
 from ray_gossip.mixing.pace import round_time_s
+from ray_gossip.swarm.protocol.members import FIRST_STEP_S
 
 _IDLE_INTERVAL = 16  # local steps between rounds while they find nobody to average with
 RECENT_ROUNDS = 16
@@ -16,7 +17,6 @@ QUANTIZED_WAIT_STEPS = 64  # a long wait, because a member that is left out must
 _MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
 _USUAL_LAG = 2  # a peer that has paused or come late, and is further behind, has probably missed those rounds
 _SYNCHRONOUS_S = 5.0  # with a fixed delay, a missing groupmate may be this late
-FIRST_STEP_S = 30.0  # by which the first steps of peers may differ, because they compile and capture
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
 
 from ray_gossip.events.notifier import Notifier
 
@@ -15,6 +16,14 @@ _MIN_STEPS = 5  # until then, a compilation or a sleep may be the median of the 
 _ROUNDS_TO_REUNITE = 8  # after a member's return, until its model has surely met this one, also on a grid
 _MIN_REPORTED_MS = 1000
 _MIN_FURTHER_MS, _MIN_FURTHER_SHARE = 5000, 0.1  # of a further notice; the share is that of the earlier ones
+
+
+class HeldTraining(NamedTuple):
+    """Which models hold a peer's training. The values are moments of its `TrainingTime`."""
+
+    lap_ms: int  # at which the running lap began
+    unshared_from_ms: int  # rounds have not carried all of the training since
+    dropped_from_ms: int | None = None  # no model holds all of the training since
 
 
 class TrainingTime:
@@ -42,6 +51,11 @@ class TrainingTime:
         self._shared_ms_by_groupmate: dict[int, int] = {}  # the same at its latest mean with that peer
         self._num_rounds_since_return = Counter[int]()
         self._unreported_ms = self._reported_ms = 0
+
+        # A fragment carries the training so far only for its own parameters.
+        self._fragments = deque[tuple[int, float]]()  # the time and the share of the means that cover the model once
+        self._covered_ms = 0  # until then, every parameter has gone into a mean
+        self._dropped_from_ms: int | None = None
 
     def begin_lap(self, local_step: int) -> None:
         self._lap_step, self._lap_began_at = local_step, self._clock()
@@ -92,6 +106,11 @@ class TrainingTime:
         by_groupmates = [each for index, each in self._shared_ms_by_groupmate.items() if present(index)]
         return self._total_ms - min([*by_lost, max(by_groupmates, default=self._shared_ms[0])])
 
+    def take_held_training(self) -> HeldTraining:
+        """Reports each drop once."""
+        dropped_from_ms, self._dropped_from_ms = self._dropped_from_ms, None
+        return HeldTraining(self._total_ms, self._covered_ms, dropped_from_ms)
+
     def record_saved_training(self, unshared_ms: int) -> None:
         """Adds the training that only the checkpoint of this peer holds."""
         self._total_ms += unshared_ms
@@ -102,16 +121,24 @@ class TrainingTime:
             self._shared_ms_by_lost_member.setdefault(index, self._shared_ms[-1])
             del self._num_rounds_since_return[index]
 
-    def record_mean(self, group: Iterable[int], *, is_complete: bool, present: Callable[[int], object]) -> None:
+    def record_mean(
+        self, group: Iterable[int], *, share: float = 1.0, is_complete: bool, present: Callable[[int], object]
+    ) -> None:
         """Records that the training up to the latest lap has gone into a mean.
 
         Args:
+            share: of the parameters.
             is_complete: the mean has all peers and all parameters. After any other, a member that was lost may still
                 outdate this peer's training.
         """
         self._shared_ms.append(self._total_ms)
         self._shared_ms_by_groupmate |= dict.fromkeys(group, self._total_ms)
         self.paused_s = 0.0
+
+        self._fragments.append((self._total_ms, share))
+        while round(sum(each for _, each in self._fragments), 9) >= 1:
+            self._covered_ms = self._fragments.popleft()[0]
+
         for index in [*filter(present, self._shared_ms_by_lost_member)]:
             self._num_rounds_since_return[index] += 1
             if is_complete or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
@@ -127,11 +154,20 @@ class TrainingTime:
         self._shared_ms = deque([self._total_ms], maxlen=_ROUNDS_TO_REUNITE)
         self._shared_ms_by_lost_member.clear()
         self._shared_ms_by_groupmate.clear()
+        self._fragments.clear()
+        self._covered_ms = self._total_ms
+
+    def record_lost_training(self, *, present: Callable[[int], object]) -> None:
+        """Records that this peer's model is replaced by that of the present members."""
+        partly_shared_ms = self._shared_ms[-1] - self._covered_ms
+        from_ms = self._total_ms - self.unshared_ms(present=present) - partly_shared_ms
+        self._dropped_from_ms = from_ms if self._dropped_from_ms is None else min(from_ms, self._dropped_from_ms)
+        self.record_replaced_weights()
 
     def drop(self, *, present: Callable[[int], object]) -> None:
         """Records that this peer takes the model of the present members, which lacks its training since they parted."""
         self._unreported_ms += self.unshared_ms(present=present)
-        self.record_replaced_weights()
+        self.record_lost_training(present=present)
 
         # A very slow peer drops each of its steps, and so does one that still takes the mean.
         if not self._reported_ms or self._unreported_ms >= max(_MIN_FURTHER_MS, _MIN_FURTHER_SHARE * self._reported_ms):

@@ -16,6 +16,9 @@ a mean die, their cell computes it again. So does one whose mean is outdated by 
 If two groups with different views both compute the swarm's mean, and neither is outdated, the one with more models
 wins. So two peers end with different models only if they hold each other dead, or one comes too late. Then only the
 larger or the earlier part of the swarm reports `averaged`, and the other one reports `partial`.
+
+A member *leaves early* if others go on with the run after it has waited for them. It leaves without a mean in its
+record, so it is no part of the result.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ OUTCOMES_WITH_MEAN = ("averaged", "partial")  # the peer applies the mean that i
 _REPEAT_S = 0.5
 _LATE_NEWS_S = 3.0
 _MAX_FAILURES = 3  # of one group
+_MAX_STEPS_APART = 8  # of peers that end their own data together
 
 
 class Step(NamedTuple):
@@ -84,6 +88,7 @@ class FinalOutcome(NamedTuple):
     outcome: Outcome
     causes: Causes  # why it failed, or why members are missing
     had_others: bool  # there were other members, so a peer that is alone does not hold the swarm's model
+    is_early: bool = False  # it leaves early
 
 
 def next_step(own: Member, members: Cell) -> Step | None:
@@ -176,10 +181,15 @@ class FinalAverage:
         model: describes this peer's own.
         wait_s: for members that still train.
         transfer_s: the longest time that other members' all-reduce may take.
+        is_work_left: of the run. None if that is not known, as when each peer has its own data.
     """
 
-    def __init__(self, membership: Membership, model: PartialMean, *, wait_s: float, transfer_s: float) -> None:
+    def __init__(
+        self, membership: Membership, model: PartialMean, *, wait_s: float, transfer_s: float, is_work_left: bool | None
+    ) -> None:
         self._membership = membership
+        self._is_work_left = is_work_left
+        self._round_at_begin = membership.progress.latest_round
         self._wait_s = wait_s
         self._patience_s = wait_s + 2 * DEAD_S + _MAX_FAILURES * transfer_s
         self._began_at = self._progressed_at = membership.clock()
@@ -378,10 +388,21 @@ class FinalAverage:
 
     def _finish(self) -> None:
         mean = self._membership.own.mean
+        is_early = self._is_run_going_on()
         if mean is None or mean.level == 0:
-            self._end("alone", self._causes_of_absence())
+            outcome: Outcome = "alone"
         else:
-            self._end("averaged" if self._has_majority() else "partial", self._causes_of_absence())
+            outcome = "averaged" if self._has_majority() and not is_early else "partial"
+        self._end(outcome, self._causes_of_absence(), is_early=is_early)
+
+    def _is_run_going_on(self) -> bool:
+        """Returns whether other members do work that this peer's model lacks. One that hangs or is late does none."""
+        membership = self._membership
+        if not membership.view.training or membership.progress.latest_round <= self._round_at_begin:
+            return False
+        if self._is_work_left is not None:
+            return self._is_work_left
+        return membership.progress.max_local_step > membership.local_step + _MAX_STEPS_APART
 
     def _has_majority(self) -> bool:
         """Returns whether more members end with this peer's model than may end with another. The first breaks ties."""
@@ -416,7 +437,8 @@ class FinalAverage:
     def _latest_record(self, seen: Member) -> Member:
         return self._membership.record_of(seen.peer_id) or seen._replace(status="dead")
 
-    def _end(self, outcome: Outcome, causes: Causes) -> None:
-        self.result = FinalOutcome(outcome, causes, had_others=self._had_others or len(self._members) > 1)
-        mean = None if outcome == "failed" else self._membership.own.mean
+    def _end(self, outcome: Outcome, causes: Causes, *, is_early: bool = False) -> None:
+        had_others = self._had_others or len(self._members) > 1
+        self.result = FinalOutcome(outcome, causes, had_others, is_early)
+        mean = None if outcome == "failed" or is_early else self._membership.own.mean
         self._membership.leave(mean=mean, has_result=outcome == "averaged")

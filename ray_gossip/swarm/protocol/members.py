@@ -15,6 +15,7 @@ from ray_gossip.mixing.worth import NO_MAX_LAG, Worth
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MAX_ADDRESSES = 16  # of one peer
 MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
+FIRST_STEP_S = 30.0  # by which the first steps of peers may differ, because they compile and capture
 # Peers average only within a *generation* of the weights. From 1 on, the loop numbers them: `start_generation`.
 BUILT_GENERATION = -1  # the swarm began with the weights that its scripts had built
 LOADED_GENERATION = 0  # it began with saved weights, which replace the built ones
@@ -106,6 +107,7 @@ class Member(NamedTuple):
     is_donating: bool = False  # a long download from it advances, so no wait for that may end
     max_silence_s: Annotated[float, Field(ge=0)] = 0.0  # before it counts as dead, if that is longer than usual
     process: _Text = ""  # with gradients, equal for all models of its script. With `engine=hivemind`, its id there
+    speed: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # samples per second of computing; 0: not known
 
     @property
     def name(self) -> str:

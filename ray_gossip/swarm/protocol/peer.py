@@ -48,8 +48,12 @@ class PeerProtocol:
         self.consensus_control = None if target is None else ConsensusControl(self.membership, target)
         self.final_average: FinalAverage | None = None
 
-    def begin_final_average(self, model: PartialMean, *, wait_s: float, transfer_s: float) -> FinalAverage:
-        self.final_average = FinalAverage(self.membership, model, wait_s=wait_s, transfer_s=transfer_s)
+    def begin_final_average(
+        self, model: PartialMean, *, wait_s: float, transfer_s: float, is_work_left: bool | None = None
+    ) -> FinalAverage:
+        self.final_average = FinalAverage(
+            self.membership, model, wait_s=wait_s, transfer_s=transfer_s, is_work_left=is_work_left
+        )
         return self.final_average
 
     def receive(self, sender: str, packet: Packet) -> None:

@@ -28,7 +28,7 @@ from ray_gossip.mixing.schedule import (
     padded_grid_size,
 )
 from ray_gossip.swarm.protocol.group_formation import NOBODY, Group, GroupFormation, Missing, short_id
-from ray_gossip.swarm.protocol.members import Member, Slot, member_order
+from ray_gossip.swarm.protocol.members import FIRST_STEP_S, Member, Slot, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 from ray_gossip.swarm.protocol.messages import MAX_AXES, Header, Proposal, Stage
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
@@ -233,8 +233,9 @@ class Rounds:
         own = self._membership.own
         is_called = proposal.stage.round <= self._membership.progress.latest_round
         is_awaited = own.is_awaited or (self._gossip.fixed_delay is not None and not own.is_paused)
-        may_refuse = is_called and self._round is None and not is_awaited
-        busy_s = self._busy_s(proposal.stage.round) if may_refuse else 0.0
+        busy_s = self._busy_s(proposal.stage.round) if is_called and self._round is None else 0.0
+        if is_awaited and not self._is_first_step_overdue(sender, busy_s):
+            busy_s = 0.0
         if busy_s or not own.is_training:
             cause = Cause(Code.BUSY, f"{busy_s:.0f}") if own.is_training else Cause(Code.IS_DONE)
             absent = (cause._replace(peer_index=own.peer_index),)
@@ -242,6 +243,13 @@ class Rounds:
             self._membership.send(sender, refusal)
             return True
         return False
+
+    def _is_first_step_overdue(self, sender: str, busy_s: float) -> bool:
+        """A founder keeps equal steps until its first step shows that it shares the work, as the sender's has."""
+        if self._formation is not None or busy_s < FIRST_STEP_S or self._gossip.fixed_delay is not None:
+            return False
+        record = self._membership.record_of(sender)
+        return record is not None and not record.has_equal_steps
 
     def _store_if_early(self, sender: str, proposal: Proposal, stage: Stage) -> None:
         if proposal.stage > stage and proposal.members and self._membership.is_present(sender):

@@ -31,6 +31,18 @@ def assert_exact_mean(trainers, causes=()):
 
 
 @simulated
+def test_peers_with_their_own_data_that_end_early_leave_the_lead_to_the_last():
+    def script(trainer):
+        for _ in range(40 if trainer.index == 2 else 5):
+            trainer.step()
+
+    training = Training([0.5] * 3, script=script, swarm={"final_s": 10})
+    training.wait_until_all_end()
+    assert [each.peer.final.outcome for each in training.trainers] == ["partial", "partial", "alone"]
+    assert [each.peer.is_leader for each in training.trainers] == [False, False, True]
+
+
+@simulated
 def test_final_average_waits_for_slower_peer():
     training = Training([15.0, 0.1, 0.1], script=take_three_steps, steps=1000, compression="none")
     training.wait_until_all_end(within_s=50)

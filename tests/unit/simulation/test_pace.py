@@ -182,6 +182,20 @@ def test_founders_that_share_the_work_average_from_the_first_step_although_one_c
         assert max(each.staleness_steps for each in trainer.reports[:20]) == 1
 
 
+@simulated
+def test_founders_average_at_every_step_when_they_stop_waiting_for_a_first_step():
+    def script(trainer):
+        trainer.pause(45.0 if trainer.index == 2 else 0.0)
+        for _ in trainer.peer.loader(range(300)).steps(100):
+            trainer.step()
+
+    training = Training([0.03] * 3, script=script, equal_steps=None)
+    training.wait_until_all_end()
+    for trainer in training.trainers[:2]:
+        assert trainer.steps[-1][0] < 40
+        assert sum(each.outcome == "averaged" for each in trainer.reports) > 0.9 * len(trainer.steps)
+
+
 @pytest.mark.parametrize("group_size", [2, slow(4)])
 @simulated
 def test_slow_arithmetic_of_one_peer_does_not_make_rounds_rarer(group_size):

@@ -89,8 +89,21 @@ def shared_work(mode):
 
 @both_modes
 @simulated
-def test_three_win_against_one_that_is_five_times_as_fast(mode):
-    training = Training(mode, [0.1, 0.5, 0.5, 0.5], **shared_work(mode))
+def test_one_wins_against_two_that_are_five_times_as_slow(mode):
+    training = Training(mode, [0.1, 0.5, 0.5], **shared_work(mode))
+    training.swarm.cut(training.machines[:1], 25)
+    training.run_fault(25)
+
+    work = training.finish()[DURING]
+    assert work[0] > 12  # with gradients, it waits ten seconds for the silent peers
+    assert work[1:].sum() < 1
+    assert not training.dropped_s(training.machines[0])
+
+
+@both_modes
+@simulated
+def test_three_win_against_one_that_is_twice_as_fast(mode):
+    training = Training(mode, [0.25, 0.5, 0.5, 0.5], **shared_work(mode))
     training.swarm.cut(training.machines[:1], 20)
     training.run_fault(20)
 
@@ -104,7 +117,7 @@ def test_three_win_against_one_that_is_five_times_as_fast(mode):
 @both_modes
 @simulated
 def test_two_win_against_one_after_five_of_eight_have_died(mode):
-    training = Training(mode, [0.1] + [0.5] * 7, **shared_work(mode))
+    training = Training(mode, [0.4] + [0.5] * 7, **shared_work(mode))
     for machine in training.machines[3:]:
         machine.kill(with_machine=True)
     time.sleep(25)
@@ -150,7 +163,7 @@ def test_one_of_two_sleeps_at_any_moment_of_a_round(mode, moment):
 
 
 @both_modes
-@pytest.mark.parametrize("other_step_s", [0.5, 0.1])
+@pytest.mark.parametrize("other_step_s", [0.5, 0.4])
 @simulated
 def test_two_against_two(mode, other_step_s):
     training = Training(mode, [0.5, 0.5, other_step_s, other_step_s], **shared_work(mode))

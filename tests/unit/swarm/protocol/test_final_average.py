@@ -134,7 +134,7 @@ def test_members_stop_waiting_for_peer_whose_step_has_failed(monkeypatch):
 def test_single_peer_finishes_alone():
     simulation, (peer,) = start(1)
     finish(simulation, [peer], within_s=1.0)
-    assert peer.outcome == ("alone", peer.outcome.causes, False)
+    assert peer.outcome == ("alone", peer.outcome.causes, False, False)
     assert named(peer.outcome.causes) == [(Code.NO_OTHERS, None)]
 
 
