@@ -15,10 +15,11 @@ from torch import Tensor
 from ray_gossip.errors import DivergedError, SwarmError
 
 from ..simulation.swarm import Line
-from .run import NUM_SLOTS, SLOT_S, Disturbance, Peer, Run
+from .promises import check_duration, check_learned_samples, check_one_leader, find_leaders
+from .run import NUM_SLOTS, SLOT_S, Peer, Run
 from .scenarios import MAX_PEERS
 
-_SEPARATING = ("freeze", "cut", "cut of a pair", "dead network process")
+_SEPARATING = ("freeze", "cut", "cut of a pair", "dead network process", "broken link")
 _DEATHS = ("death", "replacement")
 _SETTLE_S = 25.0  # for a death to be noticed, or for a healed cut
 _OUTDATED_S = 35.0  # after a fault, until every model counts again
@@ -36,6 +37,9 @@ def find_violations(run: Run) -> list[str]:
         return [f"hang: {_names(hanging)} never ended"]
     checks = (
         _check_errors,
+        check_one_leader,
+        check_learned_samples,
+        check_duration,
         _check_recovery,
         _check_joins,
         _check_late_drops,
@@ -59,7 +63,7 @@ def digest_run(run: Run) -> str:
 
 def _is_still_training(run: Run, peer: Peer) -> bool:
     """One slow peer may need longer for the whole work than a run may last."""
-    has_work = run.samples.total() < run.num_steps * run.scenario.peers
+    has_work = len(run.samples) < run.num_steps * run.scenario.peers
     return has_work and bool(peer.steps) and peer.steps[-1].at_s > run.swarm.now_s - _SETTLE_S
 
 
@@ -72,14 +76,7 @@ def _bits_of(peer: Peer) -> bytes:
 
 
 def _survivors(run: Run) -> list[Peer]:
-    return [each for each in run.peers if each.outcome is not None]
-
-
-def _disturbances(run: Run, kinds: Sequence[str], began_s: float = 0.0, ended_s: float = math.inf) -> list[Disturbance]:
-    """Returns those of these kinds that overlap with a time span."""
-    return [
-        each for each in run.disturbances if each.kind in kinds and began_s <= each.ended_s and each.began_s <= ended_s
-    ]
+    return [each for each in run.peers if each.outcome is not None and each.died_s == math.inf]
 
 
 def _last_fault_s(run: Run, before_s: float) -> float:
@@ -109,7 +106,7 @@ def _check_errors(run: Run) -> Iterator[str]:
 
     over_s = max((each.ended_s for each in _survivors(run) if each.outcome == "averaged"), default=math.inf)
     for peer in run.peers:
-        is_cut_off = _disturbances(run, _SEPARATING + _DEATHS, peer.started_s - _SETTLE_S)
+        is_cut_off = run.disturbances_of(_SEPARATING + _DEATHS, peer.started_s - _SETTLE_S)
         if peer.machine.error and not is_cut_off and peer.ended_s > max(over_s, peer.started_s) + _SETTLE_S:
             yield f"hang: {peer} has heard only after {peer.ended_s - over_s:.0f} s that the run is over"
 
@@ -118,11 +115,11 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
     if isinstance(error, DivergedError):  # no healthy peer was within its reach
         since_s = peer.ended_s - _SETTLE_S
         others = [each for each in run.peers if each is not peer and each.steps and each.finished_s > peer.ended_s]
-        healthy = {*others} - {each for nan in _disturbances(run, ["NaN"], since_s) for each in nan.peers}
-        healthy -= {each for each in healthy if each.machine.was_killed or each.machine.error}
+        healthy = {*others} - {each for nan in run.disturbances_of(["NaN"], since_s) for each in nan.peers}
+        healthy -= {each for each in healthy if each.died_s < math.inf or each.machine.error}
         generation = peer.steps[-1].generation if peer.steps else -1  # it must not take weights that it has discarded
         healthy = {each for each in healthy if _generation_at(each, peer.ended_s) >= generation}
-        return not healthy or bool(_disturbances(run, _SEPARATING, since_s, peer.ended_s))
+        return not healthy or bool(run.disturbances_of(_SEPARATING, since_s, peer.ended_s))
 
     if "for a group of at least" in str(error):  # too few are left for the quorum
         return sum(each.joined_s < math.inf and each.died_s == math.inf for each in run.peers) < run.num_needed
@@ -130,7 +127,7 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
     if not isinstance(error, SwarmError) or has_joined:
         return "too late" in str(error) and not peer.is_founder
     is_late = any(each.finished_s < peer.ended_s for each in run.peers)
-    return is_late or bool(_disturbances(run, _SEPARATING + _DEATHS, peer.started_s - _SETTLE_S, peer.ended_s))
+    return is_late or bool(run.disturbances_of(_SEPARATING + _DEATHS, peer.started_s - _SETTLE_S, peer.ended_s))
 
 
 def _generation_at(peer: Peer, at_s: float) -> int:
@@ -178,7 +175,7 @@ def _check_joins(run: Run) -> Iterator[str]:
     for peer in run.peers:
         deadline_s = peer.started_s + _JOIN_S
         is_disturbed = any(each.kind != "join" and each.began_s < deadline_s for each in run.disturbances)
-        if peer.is_founder or not run.scenario.replay_s or is_disturbed or _first_end_s(run) < deadline_s:
+        if peer.is_founder or not run.scenario.replay_s or is_disturbed or run.first_end_s < deadline_s:
             continue
         if not any(step.has_averaged and step.at_s < deadline_s for step in peer.steps):
             yield f"recovery: {peer} has not averaged within {_JOIN_S:.0f} s of its start"
@@ -192,7 +189,7 @@ def _check_late_drops(run: Run) -> Iterator[str]:
     allowed_s = _OUTDATED_S + 8 * interval_s  # with fragments, it takes the mean in several rounds
     for peer in _survivors(run):
         drops_s = [line.at_s for line in _lines_of(run, peer) if _reported_s(line)]
-        late_s = [at_s for at_s in drops_s if _last_fault_s(run, at_s) + allowed_s < at_s < _first_end_s(run)]
+        late_s = [at_s for at_s in drops_s if _last_fault_s(run, at_s) + allowed_s < at_s < run.first_end_s]
         if any(later - earlier < _SETTLE_S for earlier, later in itertools.pairwise(late_s)):
             yield f"recovery: {peer} still drops its training at {late_s[-1]:.0f} s"
 
@@ -204,7 +201,7 @@ def _check_members(run: Run) -> Iterator[str]:
             since_s = step.at_s - _SETTLE_S
             num_living = sum(each.died_s > since_s and each.started_s < step.at_s for each in run.peers)
             has_old_news = any(since_s < each.joined_s < step.at_s for each in run.peers)  # from before a download
-            had_slow_packets = _disturbances(run, _SEPARATING, since_s - _SETTLE_S, step.at_s)  # they delay a verdict
+            had_slow_packets = run.disturbances_of(_SEPARATING, since_s - _SETTLE_S, step.at_s)  # they delay a verdict
             is_settled = not has_old_news and not had_slow_packets
             if step.num_members > num_living and is_settled:
                 yield f"recovery: {peer} still counts a dead member at {step.at_s:.0f} s"
@@ -219,41 +216,21 @@ def _check_result(run: Run) -> Iterator[str]:
     averaged = [each for each in survivors if each.outcome == "averaged"]
     if len({*map(_bits_of, averaged)}) > 1:
         yield f"result: {_names(averaged)} report `averaged`, but hold different models"
-    if averaged and not _disturbances(run, _DEATHS, _first_end_s(run)):
-        # With averaged gradients, a peer that has ended without them may lead with the same model.
-        holders = [each for each in survivors if _bits_of(each) == _bits_of(averaged[0])]
-        num_leaders = sum(each.is_leader for each in averaged) or sum(each.is_leader for each in holders)
-        may_split = _disturbances(run, _SEPARATING, _first_end_s(run))  # its last messages, so that each side leads
-        if num_leaders != 1 and not (num_leaders and may_split):
-            yield f"result: of {_names(averaged)}, {num_leaders} lead"
     if any(not each.model.weight.isfinite().all() for each in survivors):
         yield "result: a peer has ended with NaN"
     if _is_end_disturbed(run):
         return
 
-    if survivors and sum(each.is_leader for each in survivors) != 1:
-        yield f"result: {sum(each.is_leader for each in survivors)} peers lead"
-    on_time = [each for each in survivors if each.joined_s < _first_end_s(run)]
+    on_time = [each for each in survivors if each.joined_s < run.first_end_s]
     if len(on_time) > 1 and (others := [each for each in on_time if each.outcome != "averaged"]):
         yield f"result: {_names(others)} ended as {others[0].outcome}"
 
 
-def _first_end_s(run: Run) -> float:
-    return min(each.finished_s for each in run.peers)
-
-
 def _is_end_disturbed(run: Run) -> bool:
-    """Returns whether peers may have ended without knowing of each other.
-
-    A machine that is off looks like a cut, and a death near a cut looks like an end beyond it. A joining peer
-    notices a death only after its download.
-    """
-    downloads_s = [each.joined_s - each.started_s for each in _survivors(run) if not each.is_founder]
-    since_s = _first_end_s(run) - 160.0 - max(downloads_s, default=0.0)
-    is_unclear = any(each.machine.is_off for each in run.peers) or _disturbances(run, _SEPARATING, since_s)
-    if is_unclear and _disturbances(run, _DEATHS, since_s):
+    """Returns whether the last peers cannot know that they are the larger part: a machine that is off looks cut off."""
+    if 2 * sum(each.machine.was_killed for each in run.peers) >= len(run.peers):
         return True
-    return bool(_disturbances(run, _SEPARATING + _DEATHS, _first_end_s(run) - _SETTLE_S))
+    return bool(run.disturbances_of(_SEPARATING + _DEATHS, run.first_end_s - _SETTLE_S))
 
 
 # ---- no work is lost -------------------------------------------------------------------------------------------------
@@ -261,10 +238,10 @@ def _is_end_disturbed(run: Run) -> bool:
 
 def _check_work(run: Run) -> Iterator[str]:
     survivors = [each for each in _survivors(run) if each.steps]
-    if len({*map(_bits_of, survivors)}) != 1:
+    if len(leaders := find_leaders(run)) != 1 or not survivors:
         return
-    final = survivors[0]
-    has_discarded_weights = final.generation or _disturbances(run, ["load"])
+    final = leaders[0]
+    has_discarded_weights = final.generation or run.disturbances_of(["load"])
     if has_discarded_weights and (largest := float(final.model.cells()[:, :-1].abs().max())) > 5 * SLOT_S:
         yield f"result: the model holds a part of weights that had to be discarded, with a size of {largest:.0f}"
 
@@ -279,7 +256,7 @@ def _check_work(run: Run) -> Iterator[str]:
 
     # What a peer has not yet passed on is lost with its model.
     lost_models = {each for each in run.peers if each not in survivors}
-    lost_models |= {each for nan in _disturbances(run, ["NaN"]) for each in nan.peers}
+    lost_models |= {each for nan in run.disturbances_of(["NaN"]) for each in nan.peers}
     for peer in lost_models:
         weights[peer.row] = weights[peer.row].maximum(equal_shares[peer.row])
 
@@ -303,7 +280,7 @@ def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]
         if has_waits:
             totals[peer.steps[-1].slot + 1 :] += 1 / len(trainers)
         for earlier, later in itertools.pairwise(peer.steps):
-            if not any(peer in each.peers for each in _disturbances(run, absences, earlier.at_s, later.at_s)):
+            if not any(peer in each.peers for each in run.disturbances_of(absences, earlier.at_s, later.at_s)):
                 totals[earlier.slot + 1 : later.slot] += 1 / len(trainers)
     lost_s = SLOT_S * float((1 - totals)[is_kept].clamp(min=0).sum())
 
@@ -323,6 +300,8 @@ def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]
 def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iterator[str]:
     """Work is dropped only for more work, and a peer that drops its work says so."""
     seconds = torch.zeros_like(trained_s)  # in which a peer has trained, including the waits for its rounds
+    speeds = torch.zeros(MAX_PEERS, 1)  # relative to the fastest
+    speeds[: len(run.peers), 0] = torch.tensor([min(run.scenario.steps_s) / each.step_s for each in run.peers])
     for peer in run.peers:
         gaps_s = [later.at_s - earlier.at_s for earlier, later in itertools.pairwise(peer.steps)]
         longest_s = 3 * statistics.median(gaps_s or [0.0])
@@ -338,8 +317,8 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
         has_trained = trained_s[is_dropped[:, slots].any(1)].any(0)  # or later, while they waited or slept
         went_on_in = next((slot for slot in range(slots[-1] + 1, NUM_SLOTS) if has_trained[slot]), NUM_SLOTS)
         around = slice(parted_in, went_on_in + 1)
-        dropped_s = float((trained_s * is_dropped)[:, slots].sum())
-        kept_s = float((seconds * ~is_dropped)[:, around].sum())
+        dropped_s = float((speeds * trained_s * is_dropped)[:, slots].sum())
+        kept_s = float((speeds * seconds * ~is_dropped)[:, around].sum())
         one_step_s = sum(each.step_s for each in run.peers if is_dropped[each.row, slots].any())  # of a missed round
         if is_span and dropped_s > 1.25 * kept_s + max(SLOT_S, 1.1 * one_step_s):
             yield f"lost work: in the slots {slots}, {dropped_s:.0f} s of training were dropped for {kept_s:.0f} s"
@@ -360,9 +339,9 @@ def _check_work_beside_sleepers(run: Run, dropped_s: Tensor) -> Iterator[str]:
     """A peer that stays awake and in contact drops nothing for those that sleep, unless it is slow."""
     if run.scenario.mode == "weights" and (run.scenario.speeds > 1 or run.scenario.groups != "one"):
         return
-    for freeze in _disturbances(run, ["freeze"]):
-        nearby = _disturbances(run, _SEPARATING, freeze.began_s - SLOT_S, freeze.ended_s + SLOT_S)
-        pauses = _disturbances(run, ["freeze", "evaluation"], freeze.began_s - _SETTLE_S, freeze.ended_s)
+    for freeze in run.disturbances_of(["freeze"]):
+        nearby = run.disturbances_of(_SEPARATING, freeze.began_s - SLOT_S, freeze.ended_s + SLOT_S)
+        pauses = run.disturbances_of(["freeze", "evaluation"], freeze.began_s - _SETTLE_S, freeze.ended_s)
         first, last = (max(0, int((each - run.first_step_s) / SLOT_S)) for each in (freeze.began_s, freeze.ended_s))
         # The sleepers train for an interval before they meet it, and together that may be more.
         until_round_s = run.scenario.config["gossip"].get("steps", 1) * sum(each.step_s for each in freeze.peers)
@@ -389,12 +368,9 @@ def _has_caught_up(run: Run, peer: Peer) -> bool:
 
 
 def _check_samples(run: Run) -> Iterator[str]:
-    if run.scenario.work != "shared" or not _survivors(run):
-        return
-    num_missing = run.num_steps * run.scenario.peers - len(run.samples)
-    skipped = [re.search(r"\d[\d,]*", line.text) for line in run.swarm.notices("skipped_samples")]
-    if num_missing > sum(int(found[0].replace(",", "")) for found in skipped if found):
-        yield f"samples: {num_missing} were neither trained on nor counted as skipped"
+    num_missing = run.num_samples - len(run.samples)
+    if run.scenario.work == "shared" and _survivors(run) and num_missing:
+        yield f"samples: {num_missing} were not trained on"
 
 
 # ---- each notice is true ---------------------------------------------------------------------------------------------
@@ -409,7 +385,7 @@ def _check_notices(run: Run) -> Iterator[str]:
 
 def _is_true(run: Run, peer: Peer, line: Line) -> bool:
     def has_happened(*kinds: str) -> bool:
-        return bool(_disturbances(run, kinds, ended_s=line.at_s))
+        return bool(run.disturbances_of(kinds, ended_s=line.at_s))
 
     scenario = run.scenario
     match line.code:
@@ -423,7 +399,7 @@ def _is_true(run: Run, peer: Peer, line: Line) -> bool:
         case "restored":
             return has_happened("NaN")
         case "restarted" | "restarting":
-            return has_happened("dead network process")
+            return has_happened("dead network process", "broken link")
         case "began_apart" | "models_differ":
             return False
         case "long_pause":

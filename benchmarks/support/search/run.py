@@ -1,7 +1,8 @@
 """Runs a scenario in the simulation, and records what the invariants need.
 
 The model has a *tracer*: a matrix with a cell for each peer and each *slot* of four seconds. A step adds its duration
-to its own cell. Averaging keeps sums, so the final model shows whose work it holds, and with which weight.
+to its own cell. Averaging keeps sums, so the final model shows whose work it holds, and with which weight. Each
+sample of shared work has a cell too.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import math
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -34,30 +35,33 @@ from .scenarios import MAX_PEERS, Event, Scenario
 
 SLOT_S, NUM_SLOTS = 4.0, 32  # the last slot has all the remaining time
 MAX_RUN_S = 1500.0
+_WAVE_S = 15.0  # between two losses
 _CELL = 8  # rows and columns, so that rounding errors cancel
 _DIVERGENCE = 1e4  # the size of the steps before a rewind, so that even their rounding errors show
 _JITTER = 0.02  # of a step's duration
 
 
 class TracedModel(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, num_samples: int = 1) -> None:
         super().__init__()
         self.tracer = nn.Parameter(torch.zeros(MAX_PEERS * _CELL, NUM_SLOTS * _CELL))
         self.weight = nn.Parameter(torch.zeros(64, 128))
+        self.samples = nn.Parameter(torch.zeros(num_samples))
 
     def cells(self) -> Tensor:
         """Returns the tracer as [peer, slot]."""
         return self.tracer.detach().view(MAX_PEERS, _CELL, NUM_SLOTS, _CELL).mean((1, 3))
 
-    def forward(self, row: int, slot: int, step_s: float, target: Tensor) -> Tensor:
+    def forward(self, row: int, slot: int, step_s: float, target: Tensor, samples: list[int]) -> Tensor:
         cell = self.tracer[row * _CELL :][:_CELL, slot * _CELL :][:, :_CELL]
-        return (self.weight - target).square().sum() / 2 - step_s * cell.sum()
+        return (self.weight - target).square().sum() / 2 - step_s * cell.sum() - self.samples[samples].sum()
 
 
 class Step(NamedTuple):
     at_s: float
     slot: int
     generation: int
+    samples: list[int]
     has_averaged: bool
     num_members: int  # that the peer believes to be training, including itself
 
@@ -84,6 +88,7 @@ class Peer:
     steps: list[Step] = field(default_factory=list)
     duties: list[Callable[[TracedModel], object]] = field(default_factory=list)  # before its next step
     loads_after_join: bool = False
+    ends_early: bool = False
     is_late_for_rewind_s: float = 0.0
     local_step: int = 0
     saved: dict[str, Any] | None = None
@@ -91,7 +96,7 @@ class Peer:
     joined_s: float = math.inf
     finished_s: float = math.inf  # its steps
     ended_s: float = math.inf
-    died_s: float = math.inf
+    died_s: float = math.inf  # or has ended early
     outcome: str | None = None
     is_leader: bool = False
     generation: int = 0
@@ -145,6 +150,7 @@ class Run:
         is_shared = scenario.work == "shared" and scenario.mode == "weights"
         rates = [1 / step_s for step_s in scenario.steps_s]
         self.num_steps = round(scenario.duration_s * (sum(rates) / len(rates) if is_shared else min(rates)))
+        self.num_samples = self.num_steps * scenario.peers if scenario.work == "shared" else 1
         self._joiner_step_s = sorted(scenario.steps_s)[len(rates) // 2]
 
         for step_s in scenario.steps_s:
@@ -156,11 +162,25 @@ class Run:
         with _slow_replay(scenario.replay_s):
             self.swarm.wait_until(lambda: not (self.swarm.running or self._num_pending), within_s=MAX_RUN_S)
 
+    @property
+    def first_end_s(self) -> float:
+        return min(each.finished_s for each in self.peers)
+
+    def disturbances_of(
+        self, kinds: Sequence[str], began_s: float = 0.0, ended_s: float = math.inf
+    ) -> list[Disturbance]:
+        """Returns those of these kinds that overlap with a time span."""
+        return [
+            each
+            for each in self.disturbances
+            if each.kind in kinds and began_s <= each.ended_s and each.began_s <= ended_s
+        ]
+
     # ---- the loop -------------------------------------------------------------------------------------------------
 
     def _train(self, own: Peer, num_founders: int, machine: Machine) -> None:
-        own.model = model = TracedModel()
-        tracing = torch.optim.SGD([model.tracer], 1.0)
+        own.model = model = TracedModel(self.num_samples)
+        tracing = torch.optim.SGD([model.tracer, model.samples], 1.0)
         optimizer = getattr(torch.optim, self.scenario.optimizer)([model.weight], 0.02)
         try:
             with ray_gossip.join(
@@ -182,7 +202,11 @@ class Run:
                     if self._is_saving and own.local_step >= self._save_at:
                         own.saved = peer.state_dict()
                         time.sleep(MAX_RUN_S)
-                own.finished_s = self.swarm.now_s
+                    if own.ends_early:
+                        own.died_s = self.swarm.now_s
+                        break
+                else:
+                    own.finished_s = self.swarm.now_s
             own.outcome, own.is_leader = peer.final.outcome if peer.final else None, peer.is_leader
             own.generation = peer.generation
         finally:
@@ -190,7 +214,7 @@ class Run:
 
     def _load_weights(self, own: Peer) -> None:
         """A swarm that has averaged must discard them, so they are then large enough for any share to show."""
-        loaded = TracedModel()
+        loaded = TracedModel(self.num_samples)
         has_begun = any(step.has_averaged and step.at_s < own.started_s for each in self.peers for step in each.steps)
         if has_begun and len(own.machines) == 1:  # a resume is a new beginning
             loaded.tracer.data.fill_(_DIVERGENCE)
@@ -198,7 +222,7 @@ class Run:
 
     def _batches(self, peer: ray_gossip.LoopPeer) -> Iterable[list[int]]:
         if self.scenario.work == "shared":
-            loader = peer.loader(range(self.num_steps * self.scenario.peers), collate_fn=list)
+            loader = peer.loader(range(self.num_samples), collate_fn=list)
             for _ in loader.epochs(1):
                 yield from loader
         else:
@@ -214,7 +238,7 @@ class Run:
         progress = (peer.swarm_progress or 0) if by_samples else peer.local_step / self.num_steps
         if peer.generation < 1 and progress >= self._rewind_at:
             self._evaluate(own, own.is_late_for_rewind_s)
-            own.model.load_state_dict(TracedModel().state_dict())
+            own.model.load_state_dict(TracedModel(self.num_samples).state_dict())
             peer.start_generation(1)
             self._record("rewind", [own], 0.0)
 
@@ -225,7 +249,7 @@ class Run:
 
         slot = min(NUM_SLOTS - 1, int((self.swarm.now_s - self.first_step_s) / SLOT_S))
         self.samples.update(samples)
-        loss = own.model(own.row, slot, own.step_s, self._targets[self._rng.randrange(len(self._targets))])
+        loss = own.model(own.row, slot, own.step_s, self._targets[self._rng.randrange(len(self._targets))], samples)
         if peer.generation < 1 and self._rewind_at < math.inf:
             loss = loss + _DIVERGENCE * (own.model.tracer * torch.randn_like(own.model.tracer)).sum()
         own.model.zero_grad()
@@ -234,7 +258,7 @@ class Run:
             optimizer.step()
 
         has_averaged = peer.rounds["averaged"] > num_averaged
-        own.steps.append(Step(self.swarm.now_s, slot, peer.generation, has_averaged, len(own.view.training)))
+        own.steps.append(Step(self.swarm.now_s, slot, peer.generation, samples, has_averaged, len(own.view.training)))
 
     def _evaluate(self, own: Peer, for_s: float) -> None:
         if for_s:
@@ -275,6 +299,8 @@ class Run:
         swarm, fraction = self.swarm, event.at_s % 1
         if event.kind == "rewind":
             self._rewind_at = event.at_s / self.scenario.duration_s
+        elif event.kind == "long first step":
+            pass
         elif event.when == "start":
             time.sleep(2.5 * fraction)
         elif event.when == "end":
@@ -335,10 +361,17 @@ class Run:
     def _strike(self, event: Event, victims: list[Peer]) -> None:
         machines, for_s = [each.machine for each in victims], 0.0
         match event.kind:
+            case "wave":
+                for each in victims:
+                    self._strike(event._replace(kind="replacement", for_s=0.0), [each] * each.machine.is_running)
+                    time.sleep(_WAVE_S)
+                return
+            case "early end":
+                victims = self._spare_needed_peers(victims)
+                for each in victims:
+                    each.ends_early = True
             case "death" | "replacement":
-                spared = [each for each in victims if each in self._training_peers()]
-                del spared[: max(0, len(self._training_peers()) - self.num_needed)]
-                victims = [each for each in victims if each not in spared]
+                victims = self._spare_needed_peers(victims)
                 for each in victims:
                     each.machine.kill(with_machine=event.with_machine)
                     each.died_s = self.swarm.now_s
@@ -349,10 +382,12 @@ class Run:
             case "cut":
                 for_s = event.for_s
                 self.swarm.cut(machines, for_s)
-            case "cut of a pair":
-                for_s = event.for_s
+            case "cut of a pair" | "broken link":
+                for_s = MAX_RUN_S if event.kind == "broken link" else event.for_s
                 others = [each for each in self.swarm.running if each not in machines[:1]]
                 self.swarm.cut(machines[:1], for_s, from_only=others[:1])
+                if event.kind == "broken link":
+                    victims = [each for each in self.peers if each.machine in machines[:1] + others[:1]]
             case "broken connection":
                 for machine in machines:
                     machine.break_connections()
@@ -362,7 +397,7 @@ class Run:
             case "NaN":
                 for each in victims:
                     each.duties.append(lambda model: model.weight.data.fill_(math.nan))
-            case "evaluation":
+            case "evaluation" | "long first step":
                 for each in victims:
                     each.duties.append(partial(lambda own, _: self._evaluate(own, event.for_s), each))
                 return
@@ -380,6 +415,12 @@ class Run:
                 self.swarm.wait_until(lambda: self.first_step_s < math.inf, within_s=MAX_RUN_S / 2)
             for _ in victims[:3]:
                 self._add_joiner(loads=event.kind == "load")
+
+    def _spare_needed_peers(self, victims: list[Peer]) -> list[Peer]:
+        """Returns those without which the others can finish the run."""
+        spared = [each for each in victims if each in self._training_peers()]
+        del spared[: max(0, len(self._training_peers()) - self.num_needed)]
+        return [each for each in victims if each not in spared]
 
     def _resume(self) -> None:
         """Lets each peer save after its next step, and starts all of them again from what they have saved."""
@@ -400,7 +441,8 @@ class Run:
             self._start_machine(each, len(resumed))
 
     def _training_peers(self) -> list[Peer]:
-        return [each for each in self.peers if each.machine.is_running and (each.is_founder or each.steps)]
+        running = [each for each in self.peers if each.machine.is_running and not each.ends_early]
+        return [each for each in running if each.is_founder or each.steps]
 
     @property
     def num_needed(self) -> int:

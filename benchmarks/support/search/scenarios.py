@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 MAX_PEERS = 16  # in a run, including those that join
 FAULTS_FROM_S, FAULTS_UNTIL_S = 4.0, 24.0  # when faults begin, after the first step
+LASTING_S = 60.0  # of a fault that outlasts all timeouts
+DEFAULT_SHARE = 0.5  # of the scenarios, in which `join` gets no key but `gossip.average`
 GPU_SHARE = 0.03  # of the scenarios. They are few and short, because each second has a hundred steps
 GPU_STEP_S, HOST_REPLAY_S = 0.01, 0.04  # a CPU needs about so long for a mean of ResNet-18
 
@@ -32,12 +34,16 @@ EVENTS: dict[str, tuple[Any, ...]] = {
     "event": (
         *("freeze", "cut") * 3,
         *("death", "replacement", "join", "cut of a pair", "broken connection", "dead network process", "load"),
-        *("evaluation", "NaN", "rewind", "resume") * 3,  # most draws of their moment are invalid
+        *("wave", "broken link"),
+        *("evaluation", "NaN", "rewind", "resume", "early end", "long first step")
+        * 3,  # most draws of their moment are invalid
     ),
     "whom": ("one", "minority", "majority", "founder"),
     "when": ("any", "any", "any", "start", "download", "catching up", "last messages", "end"),
 }
-_ONLY_AT_ANY_MOMENT = ("evaluation", "NaN", "rewind", "resume")  # the loop causes them between two steps
+# The loop causes these between two steps.
+_ONLY_AT_ANY_MOMENT = ("evaluation", "NaN", "rewind", "resume", "early end", "long first step")
+_DEFAULTS = {"groups": "one", "alpha": 1.0, "minimum": "default", "message": "auto", "pace": "auto"}
 _FOR_GRADIENTS = {"groups": "one", "alpha": 1.0, "pace": "auto"}
 
 Value = tuple[str, Any]  # the name of a row, and one of its values
@@ -74,6 +80,10 @@ class Scenario(NamedTuple):
     slow_mbit_per_s: float = 3.0
     duration_s: float = 70.0  # without faults and waits
     replay_s: float = 0.0  # for each missed mean
+
+    @property
+    def has_defaults(self) -> bool:
+        return all(getattr(self, row) == value for row, value in _DEFAULTS.items())
 
     @property
     def min_group_size(self) -> int | None:
@@ -144,8 +154,10 @@ def draw_scenario(seed: int) -> Scenario:
     # These rates give the automatic choice low rank, fragments or two bits. Other messages need more.
     chooses_bits = (scenario.mode, scenario.message, scenario.groups != "changing") == ("weights", "auto", True)
     is_small = scenario.message == "low rank" or (chooses_bits and scenario.pace == "auto")
+    events = _draw_events(rng, scenario)
     return scenario._replace(
-        events=_draw_events(rng, scenario),
+        events=events,
+        duration_s=scenario.duration_s + LASTING_S * any(each.for_s == LASTING_S for each in events),
         steps_s=tuple(round(each / speedup, 3) for each in steps_s),
         slow_mbit_per_s=rng.choice([0.25, 0.8]) if is_small else 4.0,
     )
@@ -179,8 +191,9 @@ def _draw_gpu_scenario(rng: random.Random) -> Scenario:
 
 def _draw_settings(rng: random.Random) -> Scenario:
     mode = rng.choice(SETTINGS["mode"])
+    fixed = {"mode": mode} | (_DEFAULTS if rng.random() < DEFAULT_SHARE else {})
     while True:
-        values = {row: rng.choice(choices) for row, choices in SETTINGS.items()} | {"mode": mode}
+        values = {row: rng.choice(choices) for row, choices in SETTINGS.items()} | fixed
         scenario = Scenario(**values | (_FOR_GRADIENTS if mode == "gradients" else {}))
         if _is_valid(scenario):
             return scenario
@@ -217,7 +230,8 @@ def _draw_event(rng: random.Random, scenario: Scenario) -> Event:
     count = {"one": 1, "minority": max(1, num_peers // 2), "majority": rng.randint(num_peers // 2 + 1, num_peers)}
     victims = [0] if whom == "founder" else rng.sample(range(num_peers), min(count[whom], num_peers - 1))
     at_s = round(rng.uniform(FAULTS_FROM_S, FAULTS_UNTIL_S), 2)
-    return Event(kind, whom, when, at_s, rng.choice([2.0, 8.0, 15.0, 25.0]), tuple(victims), rng.random() < 0.5)
+    for_s = rng.choice([2.0, 2.0, 8.0, 8.0, 15.0, 15.0, 25.0, 25.0, LASTING_S])
+    return Event(kind, whom, when, at_s, for_s, tuple(victims), rng.random() < 0.5)
 
 
 def _ring_of_pairs(num_peers: int) -> list[list[list[int]]]:
