@@ -94,6 +94,10 @@ class TorchJob:
             self.peers = [[rank] for rank in range(distributed.get_world_size())]
 
         self._peer_index = next(index for index, ranks in enumerate(self.peers) if self._rank in ranks)
+        self._invitations = Invitations(self._store, peer_index=self._peer_index, num_peers=len(self.peers))
+        if self._rank == self.peers[self._peer_index][0]:  # now, so that a peer that fails later delays no other
+            self._invitations.request()
+
         self.peer_group = self._new_peer_group(like)
         self._address = self._find_own_address(store) if self.num_machines > 1 else None
 
@@ -116,14 +120,12 @@ class TorchJob:
         if self._address and not (options.get("announce_maddrs") or to_config(options.get("config")).swarm.interface):
             options.setdefault("host_maddrs", [any_port_multiaddr(self._address)])
         has_secret = options.get("secret_file") is not None or any(os.environ.get(name) for name in (TEXT, FILE))
-        invitations = Invitations(
-            self._store, peer_index=self._peer_index, num_peers=len(self.peers), sends_secret=not has_secret
-        )
+        self._invitations.sends_secret = not has_secret
         try:
-            peer = join_without_driver(model, invitations=invitations, **options)
+            peer = join_without_driver(model, invitations=self._invitations, **options)
         except Exception as error:
             if self._rank == 0:
-                invitations.cancel(to_masked_printable_line(str(error)))
+                self._invitations.cancel(to_masked_printable_line(str(error)))
             raise
 
         if isinstance(model, PeerDataParallel) and peer.runtime.averages_gradients:

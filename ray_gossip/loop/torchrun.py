@@ -32,7 +32,7 @@ def join_torchrun(
 
     The processes of a machine average their gradients among themselves, and the machines gossip. The peers start
     together, from the model of rank 0 unless another has a saved state, and are numbered like the machines. They get
-    the swarm's address and secret through torchrun's store.
+    the swarm's address and secret through torchrun's store, encrypted.
     A secret that the user gives, as for `join`, does not pass through the store.
 
     It creates the default process group, over all ranks, unless the script has done so.

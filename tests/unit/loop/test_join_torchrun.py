@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,11 +24,14 @@ FIRST = PeerIdentity(
 )
 
 
-def make_invitations(store: distributed.Store, *, sends_secret: bool = True) -> list[Invitations]:
-    return [Invitations(store, peer_index=index, num_peers=3, sends_secret=sends_secret) for index in range(3)]
+def make_invitations(store: distributed.Store) -> list[Invitations]:
+    peers = [Invitations(store, peer_index=index, num_peers=3) for index in range(3)]
+    for peer in peers:
+        peer.request()
+    return peers
 
 
-def test_peers_receive_join_details_and_secret_is_deleted_from_store() -> None:
+def test_peers_receive_join_details_and_leave_store_empty() -> None:
     first, *others = make_invitations(store := distributed.HashStore())
     first.send(FIRST)
     first.cancel("a later error")
@@ -36,8 +40,29 @@ def test_peers_receive_join_details_and_secret_is_deleted_from_store() -> None:
     assert store.num_keys() == 0
 
 
+def test_store_never_holds_readable_secret(tmp_path: Path) -> None:
+    """The file of a store keeps every value that was ever set."""
+    first, second, _ = make_invitations(distributed.FileStore(str(tmp_path / "store")))
+    first.send(FIRST)
+    assert second.receive().secret == FIRST.secret
+
+    written = (tmp_path / "store").read_bytes()
+    assert b"invitation/1" in written
+    text = FIRST.secret.to_hex().encode()
+    assert not any(form in written for form in (FIRST.secret.value, text, text.hex().encode()))
+
+
+def test_invitation_opens_only_with_key_of_its_peer() -> None:
+    first, second, _ = make_invitations(store := distributed.HashStore())
+    first.send(FIRST)
+    store.set("invitation/1", store.get("invitation/2"))
+    with pytest.raises(SwarmError, match="has encrypted its address for another process: give each job a store"):
+        second.receive()
+
+
 def test_user_provided_secret_is_not_written_to_store() -> None:
-    first, second, _ = make_invitations(distributed.HashStore(), sends_secret=False)
+    first, second, _ = make_invitations(distributed.HashStore())
+    first.sends_secret = False
     first.send(FIRST)
     assert second.receive().secret is None
 
