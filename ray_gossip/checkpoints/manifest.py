@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from itertools import compress
 from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
@@ -15,7 +16,7 @@ from pydantic import Field, ValidationError
 from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import first_line
 from ray_gossip.events.records import Saved, validate_dataclass
-from ray_gossip.mixing.worth import Worth, find_best
+from ray_gossip.mixing.worth import Worth, find_current
 from ray_gossip.system import storage
 
 BUSY = "the previous checkpoint is still being written: save less often"  # why a peer skipped a checkpoint
@@ -95,10 +96,8 @@ class Manifest:
     @property
     def current_peers(self) -> list[PeerFile]:
         """The files whose models would count in the final average."""
-        generation = max(peer.generation for peer in self.peers)
-        worths = {peer: Worth(*peer.worth) for peer in self.peers if peer.generation == generation}
-        best = find_best([*worths.values()])
-        return [peer for peer, worth in worths.items() if not worth.is_outdated_by(best)]
+        is_current = find_current([(peer.generation, Worth(*peer.worth)) for peer in self.peers])
+        return list(compress(self.peers, is_current))
 
     @property
     def samples(self) -> int:

@@ -271,7 +271,7 @@ class Run:
             pass
         preferred = self.state.final_models()[0]
         if preferred[0].sketch and all(end.peer_index != source.peer_index for end in preferred):
-            text = "the saved model is this peer's, because the peers with the most common one did not deliver it"
+            text = "the saved model is this peer's, because the peers with the best trained one did not deliver it"
             self._log.write(Notice.create(text, peer_index=source.peer_index, code="saved_model"))
         self._cancel_grace_period()
         self.summary = self._log.write_summary(model=self.run_dir / "model.pt")

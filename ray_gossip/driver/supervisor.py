@@ -230,7 +230,7 @@ class Supervisor:
     ) -> PeerFinished | None:
         """Writes the model of a finished peer in `torch.save`'s format, and returns that peer's record, or None.
 
-        Prefers the model that most peers hold. Calls `on_wait` every second while it waits.
+        Prefers the model of most worth. Calls `on_wait` every second while it waits.
         """
         reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
         for report in chain.from_iterable(group_by_final_model(reports)):

@@ -124,7 +124,7 @@ NoticeCode = Literal[
     "changed_code",  # those peers keep the code that they began with
     "driver_objects",  # the Ray objects of the run would be lost with its driver
     "stopping",  # why the run stops early
-    "saved_model",  # the saved model is not the most common one, or was not evaluated
+    "saved_model",  # the saved model is not the best trained one, or was not evaluated
     "missed_faults",  # the run has ended before some faults of `faults.plan`
     "dropped_records",  # a peer had no room for its records
     "write_failed",  # the run's folder cannot be written

@@ -285,6 +285,8 @@ class PeerFinished(Record):
     final_cause: str  # `final_causes` in words
     final_causes: Causes = ()
     sketch: tuple[float, ...]  # projection of its final parameters
+    generation: int = 0  # of its weights
+    worth: tuple[int, ...] = ()  # of the model that it holds now; see `mixing/worth.py`
     clock: ClockReading | None = None
 
 

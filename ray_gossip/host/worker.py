@@ -40,6 +40,7 @@ from ray_gossip.host.watchdog import Watchdog, format_thread_stacks, hang_limit_
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.runtime import PeerRuntime
 from ray_gossip.loop.session import Session, StopRequested, use_session
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.checkpoint_state import serialize_in_chunks
 from ray_gossip.state.tensors.device import peak_memory_bytes, reserved_device, set_current_device
 from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
@@ -487,5 +488,18 @@ def _peer_finished_record(peer: PeerRuntime, *, samples_before: int) -> PeerFini
         final_cause=describe_causes(causes),
         final_causes=causes,
         sketch=final.sketch if final is not None else (),
+        generation=peer.status.generation,
+        worth=tuple(_worth_of_final_model(peer)),
         clock=peer.swarm_client.training_clock.reading if peer.swarm_client is not None else None,
     )
+
+
+def _worth_of_final_model(peer: PeerRuntime) -> Worth:
+    """Returns the worth of the best model in the mean that the peer has taken, or else that of its own model."""
+    client = peer.swarm_client
+    assert client is not None
+    if peer.final is not None and peer.final.has_mean:
+        for member in client.network.view.members:
+            if member.peer_id == client.network.identity.peer_id and member.mean is not None:
+                return member.mean.best.worth
+    return client.engine.final_worth(peer.local_step).worth

@@ -59,6 +59,13 @@ def find_best(models: Sequence[Worth]) -> Worth:
     return max([each for each in models if each.parted_at_ms == history], key=lambda each: (each.age, each))
 
 
+def find_current(models: Sequence[tuple[int, Worth]]) -> list[bool]:
+    """Returns, for each model's generation and worth, whether it has the latest generation and is not outdated."""
+    latest = max(generation for generation, _ in models)
+    best = find_best([worth for generation, worth in models if generation == latest])
+    return [generation == latest and not worth.is_outdated_by(best) for generation, worth in models]
+
+
 def worth_of_mean(models: Sequence[Worth]) -> Worth:
     """Returns the worth of the mean of models that all count. It unites their histories."""
     best = find_best(models)

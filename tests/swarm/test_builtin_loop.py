@@ -20,6 +20,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
 from ray_gossip.host.worker import Worker, WorkerSpec
+from ray_gossip.mixing.worth import Worth
 from tests.image_folders import write_folder
 from tests.swarm.workers import only, run, start_worker, start_workers
 from tests.unit.builtin.test_recipe import RECIPE
@@ -101,6 +102,7 @@ def test_peers_resume_from_snapshot_with_same_parameters_and_step() -> None:
             assert all("has finished training" in cause for cause in spoilt), spoilt
             (finished,) = (record for record in records if isinstance(record, PeerFinished))
             assert (finished.local_step, finished.samples, finished.final_outcome) == (100, 100 * 16, "averaged")
+            assert Worth(*finished.worth).trained_ms >= 40 * 30, "the driver chooses the model by its worth"
             assert all((record.accuracy or 0) > 0.5 for record in records if isinstance(record, Evaluation))
 
 

@@ -63,7 +63,7 @@ class Actor:
         self.is_dead = self.is_running = self.has_ended = self.evaluation_hangs = False
         self.is_killed = self.is_hung = False
         self.model_stalls_at = math.inf  # bytes
-        self.final_outcome, self.final_sketch = "averaged", ()
+        self.final_outcome, self.final_sketch, self.final_fields = "averaged", (), {}
         self._cluster, self._position = cluster, 0
         self._started = replace(started(index), incarnation=self.incarnation)
         self._failure, self._joins = cluster.start_failures.get(index), cluster.replacements_join
@@ -115,7 +115,8 @@ class Actor:
             case "leave" if not self.has_ended:
                 self.report_left()
             case "begin_final_round" if not self.has_ended:
-                self.report(finished(self.index, outcome=self.final_outcome, sketch=self.final_sketch))
+                end = finished(self.index, outcome=self.final_outcome, sketch=self.final_sketch)
+                self.report(replace(end, **self.final_fields))
                 self.end()
             case "stop":
                 self.end()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from statistics import median_low
 from typing import Literal
 
@@ -37,6 +38,7 @@ from ray_gossip.events.records import (
     Usage,
 )
 from ray_gossip.mixing import spread_of_sketches
+from ray_gossip.mixing.worth import Worth, find_current
 from ray_gossip.telemetry.state.symptom_tally import RoundTotals
 from ray_gossip.text import format_count
 
@@ -69,7 +71,9 @@ def without_sketches(report: RoundReport) -> RoundReport:
 def group_by_final_model(ends: Iterable[PeerFinished]) -> list[list[PeerFinished]]:
     """Groups finished peers by the model that they hold. A run saves the model of the first group.
 
-    The largest group comes first. Among equals, peers whose final round averaged come first, then lower indices.
+    The model of most worth comes first, and those that are not finite come last. Among models of which none outdates
+    another, the largest group comes first, because its mean has the last steps of the most peers. Then peers whose
+    final round averaged come first, then lower indices.
     """
     groups: list[list[PeerFinished]] = []
     for end in sorted(ends, key=lambda end: (end.final_outcome != "averaged", end.peer_index)):
@@ -81,7 +85,20 @@ def group_by_final_model(ends: Iterable[PeerFinished]) -> list[list[PeerFinished
                 break
         else:
             groups.append([end])
-    return sorted(groups, key=len, reverse=True)
+    groups.sort(key=len, reverse=True)
+
+    finite = [group for group in groups if all(map(math.isfinite, group[0].sketch))]
+    diverged = [group for group in groups if not all(map(math.isfinite, group[0].sketch))]
+    return [*_order_by_worth(finite), *diverged]
+
+
+def _order_by_worth(groups: list[list[PeerFinished]]) -> Iterator[list[PeerFinished]]:
+    """Yields each group before those whose models it outdates, and otherwise keeps their order."""
+    while groups:
+        models = [max((end.generation, Worth(*end.worth)) for end in group) for group in groups]
+        is_current = find_current(models)
+        yield from compress(groups, is_current)
+        groups = [group for group, is_yielded in zip(groups, is_current, strict=True) if not is_yielded]
 
 
 News = PeerStarted | PeerLost | PeerLeft | Fault | Notice

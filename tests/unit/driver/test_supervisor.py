@@ -10,6 +10,7 @@ from ray_gossip import GossipTrainer
 from ray_gossip.driver.actor import PeerFailure
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.records import Notice, PeerFinished, PeerLost, PeerStarted
+from ray_gossip.mixing.worth import Worth
 from tests.unit.fake_cluster import MODEL, fake_cluster, training_cluster
 from tests.unit.telemetry_records import progress
 
@@ -137,6 +138,41 @@ def test_model_is_downloaded_from_largest_group_with_same_model():
         for actor, value in zip(cluster.actors.values(), [1.0, math.inf, 2.0, 3.0, 2.0], strict=True):
             actor.final_sketch = (value,)
             actor.report_done()
+        cluster.run_for()
+        assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None).peer_index == 2
+
+
+def model_after_split(value, *, trained_s, **fields):
+    """The fields of a peer's last record, in a swarm that has split after about 10 s."""
+    worth = Worth(trained_ms=1000 * trained_s, age=500, parted_at_ms=10_000 + trained_s, step_ms=100)
+    return {"sketch": (value,), "worth": tuple(worth), **fields}
+
+
+@pytest.mark.parametrize(
+    ("lone_model", "is_saved"),
+    [
+        (model_after_split(2.0, trained_s=200, final_outcome="alone"), True),
+        (model_after_split(2.0, trained_s=102), False),
+        (model_after_split(2.0, trained_s=20, generation=1), True),
+        (model_after_split(math.nan, trained_s=200), False),
+    ],
+    ids=["more training", "about equal", "later generation", "not finite"],
+)
+def test_model_of_most_worth_is_downloaded_although_more_peers_hold_another(lone_model, is_saved):
+    with training_cluster(num_peers=4) as cluster:
+        for index, actor in cluster.actors.items():
+            actor.final_fields = lone_model if index == 3 else model_after_split(1.0, trained_s=100)
+            actor.report_done()
+        cluster.run_for()
+        assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None).peer_index == (3 if is_saved else 0)
+
+
+def test_next_best_model_is_downloaded_if_best_one_is_not_delivered():
+    with training_cluster(num_peers=4) as cluster:
+        for actor, trained_s in zip(cluster.actors.values(), [50, 50, 100, 200], strict=True):
+            actor.final_fields = model_after_split(float(trained_s), trained_s=trained_s)
+            actor.report_done()
+        cluster.actors[3].model_stalls_at = 0
         cluster.run_for()
         assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None).peer_index == 2
 
