@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ray_gossip.checkpoints.export_path import check_export_path
 from ray_gossip.checkpoints.manifest import Manifest
-from ray_gossip.checkpoints.writer import load_peer_file
+from ray_gossip.checkpoints.writer import load_peer_file, state_dict_keys
 from ray_gossip.errors import UserError
 from ray_gossip.system import storage
 from ray_gossip.system.state_dicts import metadata_of, with_metadata
@@ -29,8 +29,7 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
     state = load_peer_file(place, manifest.mark, first.name)
     state_dict: dict[str, Tensor] = _evaluated_weights(state)
     # Tied parameters share memory, so each name gets a sum of its own.
-    # Stored names may include torch's checkpoint_wrapper, which the keys of a state_dict leave out.
-    names = [name.replace("_checkpoint_wrapped_module.", "") for name in state["averaged"]]
+    names = state_dict_keys(state["averaged"])
     sums = {name: _copy_for_summation(state_dict[name]) for name in names if name in state_dict}
     for peer in others:
         other = _evaluated_weights(load_peer_file(place, manifest.mark, peer.name))

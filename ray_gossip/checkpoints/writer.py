@@ -10,7 +10,7 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -127,7 +127,9 @@ class CheckpointWriter:
         has_file = not write.state.get(WITHOUT_FILE)
         has_diverged = False
         try:
-            if has_diverged := has_file and _has_non_finite_parameters(write.state):
+            # No round or progress report may have detected that yet.
+            has_diverged = has_non_finite_parameters(write.state.get("model", {}), write.state.get("averaged", ()))
+            if has_diverged:
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
 
             stem, header = self._stem, write.header
@@ -230,10 +232,15 @@ def load_peer_file(
     return state
 
 
-def _has_non_finite_parameters(state: Mapping[str, Any]) -> bool:
-    """Checks for non-finite parameters, which no round or progress report may have detected yet."""
-    names = {*state.get("averaged", ())}
-    return not all(value.isfinite().all() for name, value in state.get("model", {}).items() if name in names)
+def has_non_finite_parameters(model: Mapping[str, Any], averaged: Iterable[str]) -> bool:
+    """Checks the averaged tensors of a state_dict. Others may be infinite on purpose, such as an attention mask."""
+    names = {*state_dict_keys(averaged)}
+    return not all(value.isfinite().all() for name, value in model.items() if name in names)
+
+
+def state_dict_keys(names: Iterable[str]) -> list[str]:
+    """Returns the keys of these tensors in a state_dict, which leave out torch's checkpoint_wrapper."""
+    return [name.replace("_checkpoint_wrapped_module.", "") for name in names]
 
 
 class _HashingFile(io.RawIOBase):

@@ -109,7 +109,11 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
                 summary = log.write_summary(model=_save_model(worker, log))
             except BaseException as error:
                 has_model = _stop_worker_and_decide_whether_to_save(worker, error, write)
-                summary = log.write_summary(model=_save_model(worker, log) if has_model else None)
+                model = None
+                try:
+                    model = _save_model(worker, log) if has_model else None
+                finally:
+                    summary = log.write_summary(model=model)
                 raise
     finally:
         worker.shutdown()
@@ -119,8 +123,10 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
 
 
 def _save_model(worker: Worker, log: RunLog) -> Path:
-    log.describe_model(worker.finish_model())
-    return log.save_file("model.pt", worker.serialized_model_chunks())
+    finished = worker.finish_model()
+    chunks = worker.serialized_model_chunks()  # it may refuse, so nothing is written before
+    log.describe_model(finished)
+    return log.save_file("model.pt", chunks)
 
 
 def single_peer_config(config: Config) -> Config:

@@ -235,10 +235,13 @@ class PeerActor:
         return self._worker.finish_model(evaluates=evaluates)
 
     @ray.method(concurrency_group="control", max_task_retries=0)  # a repeated call would skip a piece
-    def next_model_chunk(self, *, is_first: bool) -> bytes:
-        """Returns the next piece of the serialized model, or b"" after the last."""
+    def next_model_chunk(self, *, is_first: bool) -> bytes | DivergedError:
+        """Returns the next piece of the serialized model, b"" after the last, or why the model must not be saved."""
         if is_first:
-            self._pieces = self._worker.serialized_model_chunks()
+            try:
+                self._pieces = self._worker.serialized_model_chunks()
+            except DivergedError as error:
+                return error
         return next(self._pieces, b"")
 
     @ray.method(concurrency_group="control")

@@ -249,6 +249,7 @@ class Run:
 
         Raises:
             UserError: every peer was lost before its first local step, for a reason that the user can fix.
+            DivergedError: the model is not finite.
             SwarmError: work is missing, no peer is left to give its model, or the model cannot be written.
         """
         if self._supervisor.has_finished and (num_missing := self.state.num_samples_left_by_lost_peers()):

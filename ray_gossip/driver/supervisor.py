@@ -231,6 +231,9 @@ class Supervisor:
         """Writes the model of a finished peer in `torch.save`'s format, and returns that peer's record, or None.
 
         Prefers the model of most worth. Calls `on_wait` every second while it waits.
+
+        Raises:
+            DivergedError: that model is not finite.
         """
         reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
         for report in chain.from_iterable(group_by_final_model(reports)):

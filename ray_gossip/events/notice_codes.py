@@ -146,7 +146,7 @@ NoticeCode = Literal[
     "warning.disk",  # the disk of the checkpoints is almost full
     "warning.shared_memory",  # `/dev/shm` is almost full
     "warning.open_files",  # a peer is near its limit of open files
-    "warning.diverged",  # the saved model is not finite
+    "warning.diverged",  # the saved model is not finite; only in the events of versions up to 0.4
     "warning.agreement",  # the peers end with different models
     "warning.merged",  # the averaged model is less accurate than the peers' own
 ]

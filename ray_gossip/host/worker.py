@@ -18,10 +18,10 @@ import torch
 
 from ray_gossip.builtin.host import BuiltinLoop
 from ray_gossip.checkpoints.manifest import Manifest, ResumeSource
-from ray_gossip.checkpoints.writer import CheckpointSaver
+from ray_gossip.checkpoints.writer import CheckpointSaver, has_non_finite_parameters
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
-from ray_gossip.errors import SwarmError, to_masked_printable_line
+from ray_gossip.errors import DivergedError, SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import (
     Confusion,
@@ -55,6 +55,7 @@ _FOLLOWER_POLL_S = 0.2  # in a peer of several processes, whose loop may wait fo
 _FOLLOWER_EXIT_S = 1.0  # a collective fails a moment before the exit of the process that caused it can be seen
 _COMPILE_WORKERS = "TORCHINDUCTOR_COMPILE_THREADS"
 _MAX_COMPILE_WORKERS = 32  # torch's own limit
+_DIVERGED = Code.NOT_FINITE.info.advice
 
 
 @dataclass(frozen=True)
@@ -149,6 +150,7 @@ class Worker:
         self._watchdog = Watchdog(self.session)
         self._error: BaseException | None = None
         self._final_records: list[Record] = []
+        self._merged_evaluation: Evaluation | None = None  # of the model that this peer would save
         self._is_over = False
         self._saves_checkpoints = checkpoint_dir is not None
         self._hang_cause: str | None = None  # set when the driver ends the loop
@@ -269,8 +271,23 @@ class Worker:
         return FinishedModel(self._loop.describe_data(), records)
 
     def serialized_model_chunks(self) -> Iterator[bytes]:
-        """Yields the model's state_dict in the format of `torch.save`, piece by piece."""
-        return serialize_in_chunks(self._loop.model_state_dict())
+        """Returns the model's state_dict in the format of `torch.save`, piece by piece.
+
+        Raises:
+            DivergedError: the model or its loss is not finite, so it must not become a result.
+        """
+        state_dict = self._loop.model_state_dict()
+        if has_non_finite_parameters(state_dict, self.joined_peer.averaged.averaged_names()):
+            raise DivergedError(f"no model is saved, because its parameters are not finite: {_DIVERGED}")
+
+        # Finite parameters may overflow in a forward pass. If the accuracy is nan too, nothing was measured.
+        measured = self._merged_evaluation
+        if measured is not None and math.isnan(measured.loss) and not math.isnan(measured.accuracy or 0.0):
+            raise DivergedError(
+                f"no model is saved, because its loss on the {self.config.data.evaluated_split} split is nan: "
+                f"{_DIVERGED}; if that split itself has nan, get the model with ray-gossip checkpoints --export"
+            )
+        return serialize_in_chunks(state_dict)
 
     @property
     def joined_peer(self) -> PeerRuntime:
@@ -419,6 +436,10 @@ class Worker:
         session = self.session
         session.flush_requested.clear()
         records = [session.records.get_nowait() for _ in range(session.records.qsize())]
+        for record in records:
+            if isinstance(record, Evaluation) and record.model == "merged" and record.peer_index == session.peer_index:
+                self._merged_evaluation = record
+
         # The progress of an evaluation is stale unless it is the latest record.
         records = [each for each in records[:-1] if not isinstance(each, Evaluating)] + records[-1:]
         records = self._round_sampler.summarize_omitted_rounds(records, age_s=session.age_s)

@@ -60,13 +60,9 @@ class Observer:
         """Returns the report on injected faults, or None if fault injection is off."""
         return None if self._recovery is None else self._recovery.report()
 
-    def check_run_end(self, *, is_saved: bool) -> list[Record]:
-        """Returns the new warnings about the end of the run. It may be called more than once.
-
-        Args:
-            is_saved: whether the run saved a model.
-        """
-        return self._apply_notices(self._diagnostics.check_run_end(is_saved=is_saved))
+    def check_run_end(self) -> list[Record]:
+        """Returns the new warnings about the end of the run. It may be called more than once."""
+        return self._apply_notices(self._diagnostics.check_run_end())
 
     def _apply_notices(self, notices: Iterable[Notice]) -> list[Record]:
         records: list[Record] = list(notices)

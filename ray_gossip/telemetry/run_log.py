@@ -288,7 +288,7 @@ class RunLog:
         Raises:
             SwarmError: the file cannot be written.
         """
-        self._append_records(self._observer.check_run_end(is_saved=model is not None))
+        self._append_records(self._observer.check_run_end())
         summary = summarize(
             self._state,
             run_id=self.run_id,

@@ -141,11 +141,12 @@ class SwarmTrial(tune.Trainable):
         try:
             return self._train_until_next_result()
         except RayGossipError as error:
-            if self._run is None or not (self._run.has_permanent_error or "OutOfMemoryError" in str(error)):
+            is_permanent = isinstance(error, DivergedError) or "OutOfMemoryError" in str(error)
+            if self._run is None or not (self._run.has_permanent_error or is_permanent):
                 raise
             # Tune does not tell the searcher why a trial failed, so a last result does.
             result = {**(self._metrics or self._scores.compute_trial_metrics(local_step=0)), HOPELESS: 1}
-            if any(kind.__name__ in str(error) for kind in (DivergedError, OverflowsError)):
+            if any(kind.__name__ in repr(error) for kind in (DivergedError, OverflowsError)):
                 # Tune would restart a trial that raises, now and at each resume.
                 return {**result, DIVERGED: to_masked_printable_line(str(error)), "done": True}
             self._error = error

@@ -72,6 +72,14 @@ class Fragile(Hurried):
         return super().forward(inputs)
 
 
+class Overflowing(Linear):
+    """Trains as usual and keeps finite parameters, but overflows when it is evaluated."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        outputs: Tensor = super().forward(inputs)
+        return outputs if self.training else outputs * math.inf
+
+
 class Dropping(Slow):
     """Takes its time, and draws random numbers of torch's."""
 

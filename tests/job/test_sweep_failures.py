@@ -45,6 +45,15 @@ def test_broken_model_ends_the_sweep_and_a_resume_runs_the_mended_one(ray, tmp_p
     assert json.loads(resumed.stdout.splitlines()[-1])["trials"]["finished"] == 4
 
 
+def test_trial_whose_final_model_is_not_finite_has_diverged_and_is_not_restarted(ray, tmp_path):
+    models = "space.model.factory.grid=['tests.job.networks:Overflowing', 'tests.job.networks:Linear']"
+    with Run(tmp_path / "sweep", *SHORT, models, command="tune", address=ray) as run:
+        assert run.finish(within_s=200).code == 0, run
+    assert run.stderr.count(" starts: ") == 2
+    assert "failed: no model is saved, because its loss on the test split is nan" in run.stderr
+    assert len([*run.run_dir.glob("trial-*/model.pt")]) == 1
+
+
 def test_sweep_says_what_it_waits_for_and_ends_after_queue_s(ray, tmp_path):
     with subprocess.Popen([sys.executable, "-c", HOLDER, ray], stdout=subprocess.PIPE) as holder:
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+import ray_gossip
 from ray_gossip import config, data, models
 from tests.job.processes import wait_until_gone
 from tests.job.runs import ROOT, Run, finish, train
@@ -162,6 +164,31 @@ def test_diverged_run_fails_with_cause_and_saves_no_model(ray: str, tmp_path: Pa
     assert ": the training has diverged: lower optimizer.lr; " in last
     assert [lost["is_replaced"] for lost in run.events("PeerLost")] == [False, False]
     assert not (run.run_dir / "model.pt").exists()
+
+
+def diverge_after_training() -> None:
+    model = torch.nn.Linear(4, 1)
+    peer = ray_gossip.join(model)
+    peer.step()
+    torch.nn.init.constant_(model.weight, math.inf)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        ([f"train.loop={__name__}:diverge_after_training"], "its parameters are not finite"),
+        (["model.factory=tests.job.networks:Overflowing", "train.local_steps=5"], "its loss on the test split is nan"),
+    ],
+)
+def test_final_model_that_is_not_finite_is_not_saved(ray: str, tmp_path: Path, words: list[str], cause: str) -> None:
+    """With groups of one, no round notices it."""
+    with Run(tmp_path / "run", *words, "swarm.num_peers=2", "gossip.group_size=1", address=ray) as run:
+        assert run.finish().code == 1, run
+    assert f"no model is saved, because {cause}: the training has diverged" in run.stderr.splitlines()[-1]
+    assert len(run.events("PeerFinished")) == 2
+    assert run.summary["model"] is None
+    assert [path.name for path in run.run_dir.glob("*model*")] == []
 
 
 @pytest.fixture(scope="module")

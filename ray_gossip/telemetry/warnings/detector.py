@@ -36,7 +36,7 @@ class Detector:
         """Drops the state of all peers, because the run is resumed."""
         self.setup()
 
-    def check_run_end(self, *, is_saved: bool) -> None:
+    def check_run_end(self) -> None:
         """Inspects the end of the run. May be called more than once."""
 
     @property

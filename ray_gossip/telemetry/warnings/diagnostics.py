@@ -19,7 +19,6 @@ from ray_gossip.events.records import (
 from ray_gossip.telemetry.state.swarm_state import SwarmState, without_sketches
 from ray_gossip.telemetry.warnings.detector import Detector
 from ray_gossip.telemetry.warnings.final_model import (
-    DivergedModelDetector,
     FinalDisagreementDetector,
     WorseAveragedModelDetector,
 )
@@ -64,14 +63,10 @@ class Diagnostics:
             detector.observe(record)
         return self._pop_pending_notices()
 
-    def check_run_end(self, *, is_saved: bool = False) -> list[Notice]:
-        """Returns the new warnings about the end of the run.
-
-        Args:
-            is_saved: whether the run saved a model.
-        """
+    def check_run_end(self) -> list[Notice]:
+        """Returns the new warnings about the end of the run."""
         for detector in self._detectors:
-            detector.check_run_end(is_saved=is_saved)
+            detector.check_run_end()
         return self._pop_pending_notices()
 
     def _pop_pending_notices(self) -> list[Notice]:
@@ -95,7 +90,6 @@ DETECTORS: tuple[type[Detector], ...] = (
     LowDiskDetector,
     LowSharedMemoryDetector,
     OpenFileLimitDetector,
-    DivergedModelDetector,
     FinalDisagreementDetector,
     WorseAveragedModelDetector,
 )

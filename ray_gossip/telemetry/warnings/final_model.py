@@ -22,33 +22,12 @@ from ray_gossip.telemetry.warnings.advice import (
 from ray_gossip.telemetry.warnings.detector import Detector
 
 
-class DivergedModelDetector(Detector):
-    """The saved model is not finite."""
-
-    kind = "diverged"
-
-    def check_run_end(self, *, is_saved: bool) -> None:
-        if not is_saved or not (models := self.state.final_models()):
-            return
-        end = models[0][0]
-        peer = self.state.peers[end.peer_index]
-        evaluation = peer.merged_evaluation or peer.evaluation
-        if not all(map(math.isfinite, end.sketch)):
-            what = "its parameters have become nan or infinite"
-        elif evaluation and math.isnan(evaluation.loss) and not math.isnan(evaluation.accuracy or 0.0):
-            # If the accuracy is nan too, nothing was measured.
-            what = f"its loss on the {self.state.evaluated_split} split is nan"
-        else:
-            return
-        self.warn(f"the saved model is not finite: {what}; {Code.NOT_FINITE.info.advice}")
-
-
 class FinalDisagreementDetector(Detector):
     """The peers end with different models."""
 
     kind = "agreement"
 
-    def check_run_end(self, *, is_saved: bool) -> None:
+    def check_run_end(self) -> None:
         finished = self.state.finished_initial_peers()
         models = [group for group in self.state.final_models() if group[0].sketch]
         if failed := [end for peer, end in finished if not self._has_completed_final_averaging(peer, end)]:
@@ -85,7 +64,7 @@ class WorseAveragedModelDetector(Detector):
     kind = "merged"
     MAX_DROP = 0.03  # of accuracy; healthy short runs dropped by up to 0.021 (ResNet-20 on the digits, 60 steps)
 
-    def check_run_end(self, *, is_saved: bool) -> None:
+    def check_run_end(self) -> None:
         peers = [peer for peer, _ in self.state.finished_initial_peers()]
         merged = self.state.saved_model_evaluation()
         accuracies = [peer.accuracy for peer in peers if peer.accuracy is not None]

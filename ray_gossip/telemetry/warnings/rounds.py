@@ -177,7 +177,7 @@ class FailedRoundsDetector(RoundDetector):
         super().forget_peer(peer_index)
         self.state.round_totals.is_last_round_bad.pop(peer_index, None)
 
-    def check_run_end(self, *, is_saved: bool) -> None:
+    def check_run_end(self) -> None:
         """Counts all rounds: a short run may end before the tally has seen enough."""
         total = self.state.round_totals
         bad = total.latest_bad_reports

@@ -174,15 +174,15 @@ def test_why_command_says_when_no_round_has_happened_yet(tmp_path: Path, run: Co
     assert "there has been no round so far" in run("why")
 
 
-@pytest.mark.parametrize(("value", "code"), [(1.0, 0), (math.nan, 3)])
+@pytest.mark.parametrize(("value", "code"), [(1.0, 0), (2.0, 3)])
 def test_why_command_reports_all_clear_only_without_warnings(
     value: float, code: int, tmp_path: Path, run: Command
 ) -> None:
-    ends = [finished(peer, sketch=(value,)) for peer in PEERS]
+    ends = [finished(peer, sketch=(1.0 if peer else value,)) for peer in PEERS]
     write(tmp_path, [*training(), alone(0, 3, f"no group of 2: peer-01 {Code.IS_DONE}"), *ends], ends=True)
     why = run("why", code=code)
     assert ("\nnothing to fix: " in why) == (code == 0)
-    assert ("warning: the saved model is not finite" in why) == (code == 3)
+    assert ("warning: no agreement in the end" in why) == (code == 3)
 
 
 def test_status_and_why_commands_report_killed_driver(

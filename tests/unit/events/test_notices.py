@@ -56,7 +56,7 @@ def test_every_notice_has_a_code():
 
 def test_every_warning_has_a_code():
     codes = {warning_code(each.kind) for each in DETECTORS if each is not SlowestPeerDetector}
-    codes.add("warning.mean_shift")  # stored events and configs may name it
+    codes |= {"warning.mean_shift", "warning.diverged"}  # stored events and configs may name them
     assert codes == {code for code in NOTICE_CODES if code.startswith("warning.")}
 
 

@@ -455,39 +455,6 @@ class TestFailedRoundsAtEndOfRun:
         assert self.ended(swarm).is_over
 
 
-class TestDivergedModel:
-    def warnings(self, *records, is_saved=True):
-        swarm = Watched(2)
-        swarm.see(records)
-        return [
-            notice.text
-            for notice in swarm.diagnostics.check_run_end(is_saved=is_saved)
-            if "is not finite:" in notice.text
-        ]
-
-    @pytest.mark.parametrize("accuracy", [0.1, None])
-    @pytest.mark.parametrize("merged", [True, False])
-    def test_divergence_is_detected_from_nan_loss(self, merged, accuracy):
-        last = replace(evaluation(0, 40, accuracy, merged=merged), loss=math.nan)
-        assert len(self.warnings(evaluation(0, 40, accuracy), last, finished(0), finished(1))) == 1
-
-    @pytest.mark.parametrize(("value", "num_warnings"), [(math.nan, 1), (math.inf, 1), (1.0, 0)])
-    def test_divergence_is_detected_from_non_finite_parameters(self, value, num_warnings):
-        ends = [finished(peer, sketch=(1.0, value)) for peer in range(2)]
-        measured_on_nothing = replace(evaluation(0, 40, math.nan), loss=math.nan)
-        assert (
-            len(self.warnings(evaluation(0, 40, 0.9), *ends))
-            == len(self.warnings(measured_on_nothing, *ends))
-            == num_warnings
-        )
-
-    def test_warns_of_divergence_only_if_saved_model_diverged(self):
-        diverged, healthy = finished(0, sketch=(math.nan,), outcome="failed"), finished(1, sketch=(1.0,))
-        assert self.warnings(diverged, healthy) == []
-        assert self.warnings(replace(diverged, final_outcome="averaged"), healthy) != []
-        assert self.warnings(replace(diverged, final_outcome="averaged"), healthy, is_saved=False) == []
-
-
 class TestWarningOutput:
     CONFIG = parse({"swarm": {"num_peers": 2}, "gossip": {"group_size": 2}, "train": {"local_steps": 1000}})
 
@@ -524,15 +491,11 @@ class TestWarningOutput:
         with RunLog(tmp_path / "run", Observer(self.CONFIG), run_id="a") as log:
             for record in [*map(started, peers), *(progress(i, 1000) for i in peers), *rounds, *ends]:
                 log.write(record)
-            summary = log.write_summary(model=log.save_file("model.pt", b"nan"))
+            summary = log.write_summary()
         print_summary(summary, log.run_dir, stream=end)
-        assert {each["kind"] for each in summary["troubles"] if not each["is_over"]} == {
-            "rounds",
-            "diverged",
-            "agreement",
-        }
+        assert {each["kind"] for each in summary["troubles"] if not each["is_over"]} == {"rounds", "agreement"}
         assert all(each["text"] in end.getvalue() for each in summary["troubles"])
-        assert [value for _, value in curve(log, "swarm", "swarm/trouble")] == [0, 0, 3]
+        assert [value for _, value in curve(log, "swarm", "swarm/trouble")] == [0, 0, 2]
 
     def test_warnings_mention_only_existing_config_keys(self):
         config = Config().model_dump()
