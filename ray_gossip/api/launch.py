@@ -246,16 +246,13 @@ def _prepare_checkpoints(
 ) -> tuple[str | None, ResumePoint]:
     """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
     root = checkpoint_root(config, run_dir)
-    warnings = [] if root is None else raise_first_fatal_finding(preflight.check_checkpoint_place(config, root))
+    if root is not None:
+        raise_first_fatal_finding(preflight.check_checkpoint_place(root))
     trial_path = trial.stored_path if trial is not None and trial.run_dir == run_dir else None
     try:
-        place, start = prepare_starting_point(
-            config, run_dir, run_id=run_id, resume=resume, terms=terms, trial_path=trial_path
-        )
+        return prepare_starting_point(config, run_dir, run_id=run_id, resume=resume, terms=terms, trial_path=trial_path)
     except OSError as error:
         raise ConfigError(f"cannot use the checkpoints in {root}: {error}") from None
-    start.storage_problems.extend(warning.problem for warning in warnings)
-    return None if warnings else place, start
 
 
 def _run_to_end(

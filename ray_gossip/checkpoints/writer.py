@@ -27,6 +27,7 @@ from ray_gossip.checkpoints.manifest import (
     latest_committed_step,
 )
 from ray_gossip.checkpoints.parting import REGULAR, save_receipt
+from ray_gossip.checkpoints.place_access import DIRECT, PlaceAccess
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Notice, Saved
 from ray_gossip.system import storage
@@ -61,10 +62,14 @@ class CheckpointWriter:
 
     Args:
         run: the header of the run's manifests. With it, a state that the bucket does not take stays on this machine.
+        access: how this peer reaches `place`.
     """
 
-    def __init__(self, place: str, *, peer_index: int, run: Manifest | None = None) -> None:
+    def __init__(
+        self, place: str, *, peer_index: int, run: Manifest | None = None, access: PlaceAccess = DIRECT
+    ) -> None:
         self._run = run
+        self._access = access
         self._kept_folder: str | None = None  # of the latest such state
         self._place = place
         self._peer_index = peer_index
@@ -134,7 +139,8 @@ class CheckpointWriter:
 
             stem, header = self._stem, write.header
             if header is not None:
-                header = replace(header, mark=max(header.mark, (latest_committed_step(self._place) or 0) + 1))
+                committed_step = self._access.call(latest_committed_step, self._place)
+                header = replace(header, mark=max(header.mark, (committed_step or 0) + 1))
                 stem = f"{stem}-{header.mark:09d}"
 
             written = saved
@@ -143,7 +149,7 @@ class CheckpointWriter:
                 digest = storage.outlast_outage(self._place, lambda: self._stream_state(write, folder, name))
                 written = replace(saved, name=name, num_bytes=write.num_bytes, digest=digest)
             if header is not None:
-                save_receipt(self._place, stem, header, written)
+                self._access.call(save_receipt, self._place, stem, header, written)
         except Exception as error:  # a user's state can make torch.save raise anything
             if has_file and isinstance(error, OSError):
                 self._keep_on_this_machine(write, saved)
@@ -185,7 +191,7 @@ class CheckpointWriter:
 
     def _stream_state(self, write: _Write, folder: str, name: str) -> str:
         """Makes one attempt to write the file, and returns its digest."""
-        with storage.open_atomic(folder, name) as stream:
+        with self._access.open_atomic(folder, name) as stream:
             write.file = file = _HashingFile(stream)
             try:
                 torch.save(dict(write.state), cast("IO[bytes]", file))
@@ -273,13 +279,19 @@ class CheckpointSaver:
     Args:
         place: the folder or URI of the checkpoints. If None, the peer never saves.
         every_steps: local steps between checkpoints. If None, the peer saves only on request.
-        run: see `CheckpointWriter`.
+        run, access: see `CheckpointWriter`.
     """
 
     def __init__(
-        self, place: str | None, *, every_steps: int | None, peer_index: int, run: Manifest | None = None
+        self,
+        place: str | None,
+        *,
+        every_steps: int | None,
+        peer_index: int,
+        run: Manifest | None = None,
+        access: PlaceAccess = DIRECT,
     ) -> None:
-        self._writer = CheckpointWriter(place, peer_index=peer_index, run=run) if place is not None else None
+        self._writer = None if place is None else CheckpointWriter(place, peer_index=peer_index, run=run, access=access)
         self._every_steps = every_steps
         self._saved_steps = deque[int](maxlen=100)  # never written twice, because the file may be part of a checkpoint
         self._previous_local_step: int | None = None  # of the previous call of `after_step`

@@ -121,7 +121,7 @@ def _check_checkpoints(config: Config, run_dir: Path) -> Iterator[Finding]:
             return
         if not is_uri(place):
             stack.callback(shutil.rmtree, place, ignore_errors=True)
-        yield from preflight.check_checkpoint_place(config, place)
+        yield from preflight.check_checkpoint_place(place)
 
 
 def _check_node_reachable(

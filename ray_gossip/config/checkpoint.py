@@ -28,7 +28,7 @@ class CheckpointConfig(Section):
     best_by: str | None = None
     """Also keep the best checkpoint by the peers' mean of a metric: max:accuracy, min:loss, ..."""
     place: str | None = Field(None, min_length=1, max_length=2000)
-    """A folder that all nodes share, or a URI (s3://bucket/name); each run gets a folder of its own in it. Unset, and
+    """A folder on the driver's node, or a URI (s3://bucket/name); each run gets a folder of its own in it. Unset, and
     in sweeps: checkpoints/ in the run's folder."""
 
     @model_validator(mode="before")

@@ -8,6 +8,7 @@ import math
 import os
 import pickle
 import re
+import shutil
 import sys
 import threading
 import time
@@ -22,12 +23,14 @@ from ray import cloudpickle
 from ray.util import get_node_ip_address
 
 from ray_gossip.checkpoints.manifest import ResumeSource
+from ray_gossip.checkpoints.place_access import DIRECT
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
+from ray_gossip.driver.checkpoint_relay import RelayedAccess
 from ray_gossip.driver.fault_injection import apply_fault
 from ray_gossip.driver.outbox import Outbox, Reports
 from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_masked_printable_line
-from ray_gossip.events.records import FinishedModel, PeerStarted
+from ray_gossip.events.records import FinishedModel, PeerStarted, Progress
 from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 from ray_gossip.system.addresses import interface_ip_address
 from ray_gossip.system.forking.workers import apply_thread_count
@@ -95,6 +98,7 @@ class PeerActor:
         pickled_user_code: the result of `pack_user_code`.
         snapshot: the state to start from, if any.
         checkpoint_dir: the folder or URI to save checkpoints to, if any.
+        relay: reaches that folder if this node does not share it. None on the driver's node, and for a URI.
         resumed: the checkpoint file to load, if any.
         secret: the secret of the run, or None if anybody may join.
         environment: variables to set, for all processes of the peer.
@@ -113,6 +117,7 @@ class PeerActor:
         pickled_user_code: bytes,
         snapshot: bytes | None,
         checkpoint_dir: str | None,
+        relay: RelayedAccess | None,
         resumed: ResumeSource | None,
         secret: Any,
         environment: Mapping[str, str],
@@ -134,6 +139,7 @@ class PeerActor:
         os.environ.update(environment)
         self._output_prefix = output_prefix(ray.get_runtime_context().get_actor_id() or "")
         os.environ[LOG_DIR_VARIABLE] = self._output_prefix
+        self._download_dir: str | None = None  # of the checkpoint to resume from, until all ranks have loaded it
         try:
             capture_output(self._output_prefix)
             configure_logger()
@@ -141,6 +147,11 @@ class PeerActor:
             pickled_factories = _unpack_user_code(pickled_user_code)
             self._sources = _sources_of_live_peers(live_actors)
             from ray_gossip.host.worker import Worker, WorkerSpec
+
+            access = DIRECT if relay is None or checkpoint_dir is None else relay.unless_shared(checkpoint_dir)
+            if relay is not None and resumed is not None:
+                self._download_dir = f"{self._output_prefix}-checkpoint"
+                resumed = relay.download_if_missing(resumed, to=self._download_dir)
 
             host = "127.0.0.1" if loopback else get_node_ip_address()
             host = interface_ip_address(config.swarm.interface) if config.swarm.interface else host
@@ -150,6 +161,7 @@ class PeerActor:
                 initial_peers=lambda: _resolve_multiaddrs(initial_peers),
                 node=machine_id(),
                 checkpoint_dir=checkpoint_dir,
+                checkpoint_access=access,
             )
             handle_sigterm_in_peer(self._worker.save_and_leave, stop_s=config.swarm.stop_s)
         except Exception as error:
@@ -250,17 +262,26 @@ class PeerActor:
 
     @ray.method(concurrency_group="control")
     def shutdown(self) -> None:
+        self._remove_download()
         self._worker.shutdown()
 
     def _fill_outbox(self, num_initial_peers: int) -> None:
         try:
             for records in self._worker.run(num_initial_peers=num_initial_peers):
                 self._outbox.put(records)
+                if any(isinstance(record, Progress) for record in records):
+                    self._remove_download()
         except BaseException as error:  # a user's loop may call sys.exit
             self._record_failure(error)
         self._outbox.close()
 
+    def _remove_download(self) -> None:
+        if (folder := self._download_dir) is not None:
+            self._download_dir = None
+            shutil.rmtree(folder, ignore_errors=True)  # there is none if this node shares the driver's folder
+
     def _record_failure(self, error: BaseException) -> None:
+        self._remove_download()
         self._failure = PeerFailure.from_exception(error)
         if isinstance(error, RayGossipError):  # its one line tells the user all
             logger.error("this peer ends", exc_info=error)

@@ -36,6 +36,8 @@ from ray_gossip.system.forking import launcher
 from ray_gossip.system.log import level_environment
 from ray_gossip.system.waiting import SLOW_BYTES_PER_S
 
+DETACHED: dict[str, Any] = {"lifetime": "detached", "namespace": "ray_gossip"}  # options of an actor
+
 _DIAL_TIMEOUT_S = 5.0
 _NUM_START_ATTEMPTS = 3
 _STARTUP_TIMED_OUT = "timed out during startup"  # Ray's message after 30 s on a busy machine
@@ -101,9 +103,9 @@ def live_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
-def on_node(remote: Any, node_id: str) -> Any:
+def on_node(remote: Any, node_id: str, **options: Any) -> Any:
     """Returns a task or an actor class that runs on this node, and fails if that is gone."""
-    return remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False))
+    return remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False), **options)
 
 
 def live_node_resources() -> list[Node]:

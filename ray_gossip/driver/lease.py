@@ -31,6 +31,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.driver.checkpoint_relay import relay_name
+from ray_gossip.driver.cluster import DETACHED
 from ray_gossip.driver.last_checkpoint import last_checkpoint_s, save_last_checkpoint
 from ray_gossip.driver.ray_objects import check_node_can_hold_copies, count_object_bytes, pickle_with_objects
 from ray_gossip.errors import ConfigError, ResourceError, SwarmError, last_traceback_line
@@ -41,7 +43,6 @@ from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.system.waiting import SLOW_BYTES_PER_S, wait_while_awake
 from ray_gossip.telemetry.lease_file import lease_name
 
-DETACHED: dict[str, Any] = {"lifetime": "detached", "namespace": "ray_gossip"}  # options of an actor
 _RENEW_S = 1.0
 _EXPIRY_S = 10.0
 
@@ -323,7 +324,7 @@ def find_placement_groups(run_id: str) -> dict[str, PlacementGroup]:
 
 
 def _remove_run(run_id: str) -> None:
-    for actor in find_actors(f"{run_id}/peer-").values():
+    for actor in (find_actors(f"{run_id}/peer-") | find_actors(relay_name(run_id))).values():
         ray.kill(actor)
     for group in find_placement_groups(run_id).values():
         remove_placement_group(group)

@@ -52,16 +52,17 @@ _NUM_PARALLEL_DIALS = 32
 _NUM_CLOCK_SAMPLES = 3
 
 
-def check_storage(place: str, *, key: str = "--run-dir ") -> None:
+def check_storage(place: str, *, key: str = "--run-dir ", must_be_shared: bool = True) -> None:
     """Writes a file to a folder or URI, and has every node read it and write one of its own.
 
     Args:
         key: the option or config key that named the place, as a prefix for error messages.
+        must_be_shared: if False, only the driver writes.
 
     Raises:
         ConfigError: the place is not writable, or the nodes do not share it.
     """
-    nodes = live_nodes()
+    nodes = live_nodes() if must_be_shared else []
     name = f".probe-{secrets.token_hex(4)}"
     try:
         storage.write(place, name, b"written by the driver")

@@ -10,6 +10,7 @@ from typing import Any
 
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
+from ray_gossip.driver.checkpoint_relay import CheckpointRelay, RelayedAccess
 from ray_gossip.driver.output import OutputCollector
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.supervised_peer import PeerLifecycle, SupervisedPeer
@@ -32,6 +33,7 @@ class PeerLauncher:
     placement: Placement
     pickled_user_code: Any  # a reference, so that one copy serves all peers
     checkpoint_dir: str | None
+    relay: CheckpointRelay | None
     resumed: Sequence[ResumeSource]
     secret: Secret | None
     output: OutputCollector | None
@@ -66,6 +68,7 @@ class PeerLauncher:
             pickled_user_code=self.pickled_user_code,
             snapshot=snapshot,
             checkpoint_dir=self.checkpoint_dir,
+            relay=self.offer_relay(peer),
             # A replacement takes the model of a live peer, which is newer than the checkpoint.
             resumed=self.resumed[peer.index] if self.resumed and not peer.incarnation else None,
             secret=self.secret,
@@ -78,6 +81,10 @@ class PeerLauncher:
         peer.num_read = 0
         peer.pending = peer.actor.peer_started_record.remote()
         peer.deadline = time.monotonic() + self.config.swarm.start_s
+
+    def offer_relay(self, peer: SupervisedPeer) -> RelayedAccess | None:
+        """Starts the relay of checkpoints if this peer may need it, and returns how the peer reaches it."""
+        return None if self.relay is None else self.relay.offer_to(self.placement.node_id_of_bundle(peer.index))
 
     def collect_output(self, peer: SupervisedPeer) -> None:
         if self.output is not None:

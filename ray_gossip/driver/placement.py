@@ -26,13 +26,14 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from ray_gossip.config import SwarmConfig
 from ray_gossip.driver.actor import PeerActor
 from ray_gossip.driver.cluster import (
+    DETACHED,
     WorkerLaunchers,
     cluster_status,
     is_any_in_use,
     live_node_resources,
     may_driver_hold_resources,
 )
-from ray_gossip.driver.lease import DETACHED, find_placement_groups
+from ray_gossip.driver.lease import find_placement_groups
 from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle, peer_resources
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.notifier import Notifier

@@ -272,13 +272,15 @@ def check_cluster_capacity(swarms: Sequence[SwarmConfig]) -> Iterator[Finding]:
             yield replace(finding.as_warning(), fix="the autoscaler may add nodes") if can_autoscale() else finding
 
 
-def check_checkpoint_place(config: Config, place: str) -> Iterator[Finding]:
-    """Checks that all nodes share `place`. Unless `checkpoint.place` is set, a run starts without checkpoints."""
+def check_checkpoint_place(place: str) -> Iterator[Finding]:
+    """Checks that the driver can write to `place`. For a URI, all nodes must be able to, because it has no relay."""
     from ray_gossip.driver.node_checks import check_storage
 
-    for finding in run_check_and_yield_findings("cluster", check_storage, place, key="checkpoint.place="):
-        described = replace(finding, problem=f"cannot save checkpoints: {finding.problem}")
-        yield described.as_warning() if config.checkpoint.place is None else described
+    findings = run_check_and_yield_findings(
+        "cluster", check_storage, place, key="checkpoint.place=", must_be_shared=storage.is_uri(place)
+    )
+    for finding in findings:
+        yield replace(finding, problem=f"cannot save checkpoints: {finding.problem}")
 
 
 # Gossip settings

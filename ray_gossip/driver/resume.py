@@ -117,7 +117,6 @@ class ResumePoint:
     log_dir: Path | None = None  # the folder with the records of the run so far, if there are any
     earlier_config: Path | None = None  # a copy of the run's config so far, if this start changes that
     notices: list[str] = field(default_factory=list)
-    storage_problems: list[str] = field(default_factory=list)  # why the run will save no checkpoints
 
     def keep_shards(self, config: Config) -> Config:
         """Returns the config with the checkpoint's unbalanced Dirichlet shards, if the run's saved config is gone."""
@@ -151,8 +150,6 @@ class ResumePoint:
     def notices_as_records(self) -> Iterator[Notice]:
         for text in self.notices:
             yield Notice.create(mask_secrets_for_printing(text), code="resume")
-        for text in self.storage_problems:
-            yield Notice.create(mask_secrets_for_printing(text), code="no_checkpoints")
 
 
 def config_for_resume(

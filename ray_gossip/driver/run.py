@@ -18,6 +18,7 @@ from ray_gossip import __version__
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.config.unused_settings import setting_notices
+from ray_gossip.driver.checkpoint_relay import CheckpointRelay
 from ray_gossip.driver.coordinator_runner import CoordinatorRunner
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.lease import Lease
@@ -103,6 +104,9 @@ class Run:
         self._placement_group = group
         self._factories = factories
         self._checkpoint_dir = checkpoints
+        self._relay: CheckpointRelay | None = None
+        if checkpoints is not None and not is_uri(checkpoints):
+            self._relay = CheckpointRelay(checkpoints, run_id=run_id, is_detached=lease is not None)
         self._observer = Observer(config)
         self._resume_point = resume_point
         if resume_point.log_dir is not None:
@@ -159,6 +163,8 @@ class Run:
                 self._log.save_file(LEASE_FILE, json.dumps(lease._asdict()).encode())
             if self._coordinator is not None:
                 stack.callback(self._coordinator.close)
+            if self._relay is not None:
+                stack.callback(self._relay.close)
             stack.callback(self._supervisor.close)
             self._exit_stack = stack.pop_all()
         return self
@@ -363,6 +369,7 @@ class Run:
             pickle_factories=None if self._lease is None else self._lease.pickle_factories,
             snapshot=snapshot,
             checkpoint_dir=self._checkpoint_dir,
+            relay=self._relay,
             resumed=resume_point.peer_resume_sources(self.config.swarm.num_peers),
             faults=self._faults,
             output=self.output,

@@ -27,6 +27,7 @@ from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.actor import PeerFailure, describe_peer_loss, get_or_none, pack_user_code, ready_object_refs
+from ray_gossip.driver.checkpoint_relay import CheckpointRelay
 from ray_gossip.driver.data_downloads import DownloadMonitor
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
@@ -74,6 +75,7 @@ class Supervisor:
         pickle_factories: replaces cloudpickle for the user's functions.
         snapshot: the state that all initial peers start from. None: they start with a new model.
         checkpoint_dir: the folder or URI to which the peers save checkpoints. None: they save none.
+        relay: serves that folder to the peers whose nodes do not share it. None for a URI.
         resumed: for each peer, the checkpoint file that it loads. Empty for a new run.
         secret: what a peer must know to join. None: anybody may join.
         confirms_records: whether a record is safe once it is yielded. If not, peers keep it as long as they have room.
@@ -93,6 +95,7 @@ class Supervisor:
         pickle_factories: Callable[[Factories], bytes] | None = None,
         snapshot: bytes | None = None,
         checkpoint_dir: str | None = None,
+        relay: CheckpointRelay | None = None,
         resumed: Sequence[ResumeSource] = (),
         faults: FaultInjector | None = None,
         secret: Secret | None = None,
@@ -110,6 +113,7 @@ class Supervisor:
             placement=placement,
             pickled_user_code=ray.put(pack_user_code(factories, pickle_factories)),
             checkpoint_dir=checkpoint_dir,
+            relay=relay,
             resumed=resumed,
             secret=secret,
             output=output,
@@ -354,6 +358,7 @@ class Supervisor:
         peer.state = PeerLifecycle.JOINING
         peer.actor = found.actor
         self._launcher.collect_output(peer)
+        self._launcher.offer_relay(peer)  # the earlier one may have gone with its driver's node
         peer.incarnation = started.incarnation
         peer.num_read = found.num_logged
         peer.samples = started.samples

@@ -104,7 +104,7 @@ NoticeCode = Literal[
     "late_error",  # the loop has failed after its training, or while its peer was leaving
     # Checkpoints
     "resume",  # where a run begins, and which checkpoints or settings it cannot use
-    "no_checkpoints",  # the run saves none, because not all nodes can use their folder
+    "no_checkpoints",  # not all nodes can use their folder; only in the events of versions up to 0.4
     "incomplete_checkpoint",  # a checkpoint does not count, or cannot be completed
     "checkpoint_lacks_peer",  # checkpoints leave out a peer
     "checkpoint_lacks_optimizer",  # the optimizer's state cannot be saved

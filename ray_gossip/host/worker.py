@@ -18,6 +18,7 @@ import torch
 
 from ray_gossip.builtin.host import BuiltinLoop
 from ray_gossip.checkpoints.manifest import Manifest, ResumeSource
+from ray_gossip.checkpoints.place_access import DIRECT, PlaceAccess
 from ray_gossip.checkpoints.writer import CheckpointSaver, has_non_finite_parameters
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
@@ -96,6 +97,7 @@ class Worker:
         initial_peers: returns the multiaddrs to dial, or none to start a swarm. Called when the model is built.
         node: peers with the same node share a machine.
         checkpoint_dir: the folder or URI to save checkpoints to, if any.
+        checkpoint_access: how this peer reaches it.
 
     Raises:
         UserError: the loop cannot be built, or the config does not fit the swarm.
@@ -110,6 +112,7 @@ class Worker:
         initial_peers: Callable[[], Sequence[str]],
         node: str = "",
         checkpoint_dir: str | None = None,
+        checkpoint_access: PlaceAccess = DIRECT,
     ) -> None:
         self.config = config = spec.config
         role = spec.role
@@ -125,7 +128,11 @@ class Worker:
             ranks.call_on_rank_zero(network, lambda network: replace(network.identity, secret=None))
             index = network.identity.peer_index
             self._checkpoint_saver = CheckpointSaver(
-                checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index, run=self._manifest_header()
+                checkpoint_dir,
+                every_steps=config.checkpoint.every_steps,
+                peer_index=index,
+                run=self._manifest_header(),
+                access=checkpoint_access,
             )
             self.session = Session(
                 config,
@@ -141,7 +148,8 @@ class Worker:
             self._loop.set_up_for_session(self.session)
             on_failure.pop_all()
         gpu_bytes = None if device.type == "cpu" else lambda: peak_memory_bytes(device)
-        self._meter = UsageMeter(network_pid=lambda: network.pid, place=checkpoint_dir, device_bytes=gpu_bytes)
+        own_disk = checkpoint_dir if checkpoint_access is DIRECT else None
+        self._meter = UsageMeter(network_pid=lambda: network.pid, place=own_disk, device_bytes=gpu_bytes)
         self._round_sampler = RoundSampler(
             config, peer_index=index, num_peers=network.identity.swarm_settings.num_peers
         )

@@ -128,7 +128,6 @@ def _faults(home: Path) -> Iterator[str]:
         (None, "gossip.seconds=0.01 is shorter than a round"),
         (None, "RAY_GOSSIP_SECRET: a secret has 64"),
         (None, "swarm.port_range=[21000, 21009] has fewer ports"),
-        (None, "cannot save checkpoints"),
         (0, f"port {PORTS[0]} from"),
         (1, "torch is 1.0, but"),
         (1, "ray_gossip is build"),
