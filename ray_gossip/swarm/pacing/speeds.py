@@ -9,6 +9,7 @@ from ray_gossip.swarm.protocol.members import MembershipView
 
 _SAME_SPEED = 1.5  # a smaller ratio may be noise
 _MIN_STEPS, _MIN_S = 3, 2.0  # of one measurement
+_MAX_S = 120.0  # each change doubles the time up to this, because all members get its news
 
 
 class SpeedMeter:
@@ -17,13 +18,14 @@ class SpeedMeter:
     def __init__(self, publish: Callable[[float], object]) -> None:
         self._publish = publish
         self._published = 0.0
+        self._measure_for_s = _MIN_S
         self._num_steps = self._began_with = 0
         self._began_at = time.monotonic()
 
     def count_step(self) -> bool:
         """Returns whether to call `measure`."""
         self._num_steps += 1
-        return self._num_steps >= _MIN_STEPS and time.monotonic() > self._began_at + _MIN_S
+        return self._num_steps >= _MIN_STEPS and time.monotonic() > self._began_at + self._measure_for_s
 
     def measure(self, samples: int, *, compute_s: float) -> None:
         """Ends a measurement.
@@ -40,6 +42,7 @@ class SpeedMeter:
         speed = step_size / compute_s
         if not self._published / _SAME_SPEED < speed < self._published * _SAME_SPEED:
             self._published = speed
+            self._measure_for_s = min(_MAX_S, 2 * self._measure_for_s)
             self._publish(speed)
 
 

@@ -49,6 +49,7 @@ def group_sizes(trainers):
 @simulated
 def test_healthy_rounds_need_only_their_headers(seed):
     training, _ = start(seed)
+    training.run(3)  # each peer announces its speed once
     assert training.count_packets(5) < 10
     assert_one_model(training)
 
