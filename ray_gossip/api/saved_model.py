@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -20,7 +21,10 @@ from ray_gossip.errors import ConfigError, UserError, first_line, to_masked_prin
 from ray_gossip.models.inputs import update_pretrained_cfg
 from ray_gossip.state.tensors.named_tensors import load_saved_state, unwrap_model
 from ray_gossip.system import storage
+from ray_gossip.telemetry.earlier_runs import numbered_name
 from ray_gossip.telemetry.replay import read_run_config
+
+_MODEL_FILE = re.compile(r"model(?:-([1-9][0-9]*))?\.pt")
 
 
 def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
@@ -30,7 +34,7 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     that you trust.
 
     Args:
-        run: the run's folder or URI, or its `model.pt`.
+        run: the run's folder or URI, or its `model.pt`. A run that was lengthened also has `model-1.pt`, and so on.
         factory: a function that builds the model, in place of `model.factory`. You need it if you passed the function
             itself to `GossipTrainer`, because a run cannot store functions.
 
@@ -42,24 +46,27 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     Raises:
         UserError: the run has no model, or the model cannot be built.
     """
-    place = _find_run(str(run))
-    with _reading(place, "config.yaml"), tempfile.TemporaryDirectory() as folder:
-        Path(folder, "config.yaml").write_bytes(storage.read(place, "config.yaml"))
+    place, number = _find_model(str(run))
+    config_file, model_file, description_file = (
+        numbered_name(name, number) for name in ("config.yaml", "model.pt", "model.json")
+    )
+    with _reading(place, config_file), tempfile.TemporaryDirectory() as folder:
+        Path(folder, "config.yaml").write_bytes(storage.read(place, config_file))
         config = read_run_config(Path(folder))
     if config.train.loop is not None:
         raise ConfigError(
-            f"train.loop={config.train.loop} built this model: build it, and load the state_dict model.pt"
+            f"train.loop={config.train.loop} built this model: build it, and load the state_dict {model_file}"
         )
-    with _reading(place, "model.pt"), storage.open_for_reading(place, "model.pt") as file:
+    with _reading(place, model_file), storage.open_for_reading(place, model_file) as file:
         state = torch.load(file, map_location="cpu", weights_only=True)
-    with _reading(place, "model.json"):
-        if storage.exists(place, "model.json"):
-            description = DataDescription.from_json(storage.read(place, "model.json"))
+    with _reading(place, description_file):
+        if storage.exists(place, description_file):
+            description = DataDescription.from_json(storage.read(place, description_file))
         else:
             description = _describe_data_of_earlier_version(config, state)
     with _importing(config, "model.factory", config.model.factory if factory is None else None):
         model = unwrap_model(models.build(config.model, **description.shapes, seed=config.seed, factory=factory))
-    with _reading(place, "model.pt"):
+    with _reading(place, model_file):
         load_saved_state(model, state)
     update_pretrained_cfg(model, description)
     if hasattr(model, "preprocess") or hasattr(model, "class_names"):  # its forward pass may use them
@@ -69,19 +76,31 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     return model
 
 
-def _find_run(place: str) -> str:
+def _find_model(place: str) -> tuple[str, int | None]:
+    """Returns the folder or URI of the run, and the number of the model if it is an earlier one."""
     if storage.is_uri(place):
         storage.check_uri(place)
     else:
         place = str(Path(place).expanduser().absolute())
-    place = storage.dirname(place) if storage.basename(place) == "model.pt" else place
-    with _reading(place, "model.pt"):
-        if storage.exists(place, "model.pt"):
-            return place
-        if storage.exists(place, "sweep.yaml"):
-            raise ConfigError(f"{place} holds a sweep: name a trial, such as {storage.join_path(place, 'trial-001')}")
-        fix = "finish the run with --resume" if storage.exists(place, "config.yaml") else "name the folder of a run"
-    raise ConfigError(f"{place} holds no model.pt: {fix}")
+
+    number = None
+    if file := _MODEL_FILE.fullmatch(storage.basename(place)):
+        place = storage.dirname(place)
+        number = int(file[1]) if file[1] else None
+    name = numbered_name("model.pt", number)
+    with _reading(place, name):
+        entries = storage.list_entries(place)
+    if name in entries:
+        return place, number
+
+    if "sweep.yaml" in entries:
+        raise ConfigError(f"{place} holds a sweep: name a trial, such as {storage.join_path(place, 'trial-001')}")
+    fix = "finish the run with --resume" if "config.yaml" in entries else "name the folder of a run"
+    if earlier := [int(file[1]) for file in map(_MODEL_FILE.fullmatch, entries) if file and file[1]]:
+        fix += (
+            f", or name an earlier model, such as {storage.join_path(place, numbered_name('model.pt', max(earlier)))}"
+        )
+    raise ConfigError(f"{place} holds no {name}: {fix}")
 
 
 def _describe_data_of_earlier_version(config: Config, state: Mapping[str, Any]) -> DataDescription:

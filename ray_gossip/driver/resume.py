@@ -41,7 +41,7 @@ from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import resume_command
 from ray_gossip.system.storage import is_ray_job, is_uri, join_path
 from ray_gossip.telemetry import Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
-from ray_gossip.telemetry.earlier_runs import has_untrained_run, keep_earlier_config
+from ray_gossip.telemetry.earlier_runs import has_untrained_run, read_summary_of_model
 from ray_gossip.telemetry.state.summary import result_paths
 from ray_gossip.text import format_count, shell_command
 
@@ -115,7 +115,7 @@ class ResumePoint:
     manifest: Manifest | None = None
     place: str | None = None
     log_dir: Path | None = None  # the folder with the records of the run so far, if there are any
-    earlier_config: Path | None = None  # a copy of the run's config so far, if this start changes that
+    replaces_config: bool = False  # the folder has another config, which must be kept
     notices: list[str] = field(default_factory=list)
 
     def keep_shards(self, config: Config) -> Config:
@@ -206,11 +206,7 @@ def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMM
     Raises:
         ConfigError: the run has finished, and cannot continue with this config.
     """
-    try:
-        summary: Summary = json.loads((run_dir / "summary.json").read_bytes())
-        if not (summary["model"] and (run_dir / "model.pt").exists()):
-            return None
-    except (OSError, ValueError, KeyError, TypeError):
+    if (summary := read_summary_of_model(run_dir)) is None:
         return None
     previous = masked_config(with_absolute_paths(read_run_config(run_dir)))  # earlier versions saved the secrets
     current = masked_config(with_absolute_paths(config))
@@ -266,7 +262,7 @@ def prepare_starting_point(
         if source is not None and (shared is None or (trial_path is None and shared.belongs_to_same_run_dir(source))):
             check_no_earlier_checkpoints(source, terms)
     if resume and (run_dir / "config.yaml").exists() and describe_config_changes(config, run_dir):
-        start = replace(start, earlier_config=keep_earlier_config(run_dir))
+        start = replace(start, replaces_config=True)
     if shared is None:
         return source, start
     place = shared.claim_folder(run_id, resume=start.manifest is not None)

@@ -46,9 +46,10 @@ from ray_gossip.swarm.access.secret_file import OPTION, delete_secret_file, stor
 from ray_gossip.system.interrupts import delay_interrupt
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.mirror import location
-from ray_gossip.system.storage import is_uri
+from ray_gossip.system.storage import is_uri, reraise_as_config_error
 from ray_gossip.system.user_modules import changed_modules
 from ray_gossip.telemetry import News, Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
+from ray_gossip.telemetry.earlier_runs import restore_results, set_results_aside
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, lease_name
 from ray_gossip.telemetry.outputs.log_files import DriverLogHandler
 from ray_gossip.telemetry.outputs.status_text import format_events
@@ -144,11 +145,13 @@ class Run:
             )
             self._coordinator.wait().reset_to_manifest(resume_point.manifest)
         self._exit_stack: ExitStack
-        self._earlier_summary: bytes | None = None  # of a finished run that this one extends
-        if (run_dir / "model.pt").exists() and (run_dir / "summary.json").exists():
-            self._earlier_summary = (run_dir / "summary.json").read_bytes()
+        self._earlier_number: int | None = None  # in the names of the config and the results that were set aside
 
     def __enter__(self) -> Run:
+        if self._resume_point.replaces_config or (self.run_dir / "model.pt").exists():
+            with reraise_as_config_error(f"cannot keep the earlier results in {self.run_dir}"):
+                self._earlier_number = set_results_aside(self.run_dir)
+
         with ExitStack() as stack:  # closes the log if the next step fails
             stack.enter_context(self._log)
             configure_logger(handler=DriverLogHandler(self.run_dir))
@@ -348,12 +351,10 @@ class Run:
             (self.run_dir / LEASE_FILE).unlink(missing_ok=True)
 
     def _undo_untried_config(self) -> None:
-        """Restores the earlier config if a resumed run has taken no step, so that no later one inherits a mistake."""
-        earlier = self._resume_point.earlier_config
-        if earlier is not None and self.state.first_step_time is None and not self._num_restarts:
-            earlier.replace(self.run_dir / "config.yaml")
-            if self._earlier_summary is not None:  # at the end, because `stop` writes that of the failed attempt
-                self._exit_stack.callback(self._log.save_file, "summary.json", self._earlier_summary)
+        """Undoes a resume that has taken no step, so that no later one inherits a mistake."""
+        if self._earlier_number is not None and self.state.first_step_time is None and not self._num_restarts:
+            # At the end, because `stop` writes the summary of the failed attempt.
+            self._exit_stack.callback(restore_results, self.run_dir, self._earlier_number)
 
     def _new_supervisor(self, resume_point: ResumePoint, *, snapshot: bytes | None = None) -> Supervisor:
         return Supervisor(

@@ -44,6 +44,8 @@ _RUN_FILES = re.compile(
     r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints|model|lease|tracker-\w+)\.json"
     r"|model\.pt|(swarm|logs|peer-\d+)/.*)"
 )
+_RESULTS = (_LAST, "model.pt", "model.json")  # a resumed run moves them
+_SET_ASIDE = re.compile(r"attempt-\d+/.*|(config|summary|model)-\d+\.\w+")  # where it moves them
 _NOT_FETCHED = re.compile(r"(.*/)?(checkpoints/.*|checkpoint_\d+/.*|\..*)")
 
 _uris: dict[Path, str] = {}  # by the folder that holds the copy
@@ -135,7 +137,7 @@ class Mirror:
         ]
         if not is_last and _LAST in due:
             due.remove(_LAST)
-        _upload_in_order(self.folder, self.uri, due)
+        _upload_in_order(self.folder, self.uri, due, gone=self._uploaded.keys() - files.keys())
         self._uploaded |= {name: (files[name], now) for name in due}
         for name in self._uploaded.keys() - files.keys():
             storage.remove_or_raise(self.uri, name)
@@ -177,8 +179,19 @@ def _check_no_other_driver(uri: str, *, is_successor: bool, option: str) -> None
                 raise ConfigError(f"{option} {uri} is in use by {owner}; stop that run, or name another folder")
 
 
-def _upload_in_order(folder: Path, uri: str, names: Collection[str]) -> None:
-    for group in ({_FIRST}, {*names} - {_FIRST, _LAST}, {_LAST}):
+def _upload_in_order(folder: Path, uri: str, names: Collection[str], *, gone: Collection[str]) -> None:
+    """Uploads files such that a kill at any moment loses no earlier result, and leaves none beside a newer config.
+
+    Args:
+        gone: files that the URI may have, but the folder has not. Only results are removed.
+    """
+    set_aside = {*filter(_SET_ASIDE.fullmatch, names)}
+    storage.copy_files(str(folder), uri, sorted(set_aside))
+    for name in _RESULTS:
+        if name in gone:
+            storage.remove_or_raise(uri, name)
+
+    for group in ({_FIRST}, {*names} - {_FIRST, _LAST, *set_aside}, {_LAST}):
         storage.copy_files(str(folder), uri, sorted(group.intersection(names)))
 
 
@@ -220,7 +233,8 @@ def _deliver_run(folder: Path, uri: str, names: Collection[str]) -> None:
     if not _continues_run_at(folder, uri):
         raise ConfigError(f"{uri} holds other or newer results than {folder}: name a new URI")
 
-    _upload_in_order(folder, uri, names)
+    has_moved_model = any(_SET_ASIDE.fullmatch(name) and name.endswith(".pt") for name in names)
+    _upload_in_order(folder, uri, names, gone={*_RESULTS}.difference(names) if has_moved_model else ())
     for name in {_HEARTBEAT, "lease.json"}.difference(names):  # they would say that the run goes on
         storage.remove_or_raise(uri, name)
 

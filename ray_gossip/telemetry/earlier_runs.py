@@ -1,4 +1,4 @@
-"""Removes or moves the files of an earlier run, so that a new run can use its folder, and keeps its configs."""
+"""Removes or moves the files of an earlier run, so that a new or a resumed run can use its folder."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress,
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry.outputs.log_files import LOG_PATTERNS
 from ray_gossip.telemetry.state.saved_state import STATE_FILE
+from ray_gossip.telemetry.state.summary import Summary
 
 _TRAINING_EVENTS = {kind.__name__ for kind in (Progress, Evaluation, Reported, RoundReport, PeerFinished)}
 _FILES = (
@@ -26,6 +27,7 @@ _FILES = (
     "tracker-*.json",
     "events.jsonl",
 )  # the log identifies a run: it is last
+_MODEL = ("model.pt", "model.json")
 _CURVES = ("swarm/events.out.tfevents.*", "peer-[0-9]*/events.out.tfevents.*", "peer-[0-9]*/loop")
 _CHECKPOINTS = (f"checkpoints/{'[0-9]' * 9}", "checkpoints/parting")
 _MAX_UNTRAINED_BYTES = 1_000_000  # of events.jsonl; a run that never trained has only a few lines with tracebacks
@@ -79,16 +81,59 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
     _remove_empty_parents(run_dir, earlier)
 
 
-def keep_earlier_config(run_dir: Path) -> Path:
-    """Copies the run's `config.yaml` to a new file, and returns it: `config-1.yaml`, ... Raises OSError."""
-    content = (run_dir / "config.yaml").read_bytes()
-    with contextlib.suppress(ConfigError):  # a damaged file is kept as it is
-        tree = parse_config_text(content, called="config.yaml")
-        content = write_yaml(mask_secrets(tree)).encode()  # earlier versions saved the secrets
-    files = (run_dir / f"config-{number}.yaml" for number in count(1))
-    copy = next(file for file in files if not file.exists())
-    write_atomically(copy, content)
-    return copy
+def numbered_name(name: str, number: int | None) -> str:
+    """Returns the name that `set_results_aside` gives a file, such as `model-1.pt`. Without a number, it stays."""
+    stem, _, suffix = name.partition(".")
+    return name if number is None else f"{stem}-{number}.{suffix}"
+
+
+def set_results_aside(run_dir: Path) -> int:
+    """Keeps the config and any results of a run that is about to go on, and returns the number in their new names.
+
+    The model and its summary move, because readers would take them for those of the longer run. Raises OSError.
+    """
+    names = ("config.yaml", "summary.json", *_MODEL)
+    number = next(each for each in count(1) if not any((run_dir / numbered_name(n, each)).exists() for n in names))
+
+    if (run_dir / "config.yaml").exists():
+        content = (run_dir / "config.yaml").read_bytes()
+        with contextlib.suppress(ConfigError):  # a damaged file is kept as it is
+            if (masked := mask_secrets(tree := parse_config_text(content, called="config.yaml"))) != tree:
+                content = write_yaml(masked).encode()  # earlier versions saved the secrets
+        write_atomically(run_dir / numbered_name("config.yaml", number), content)
+
+    _move_results(run_dir, source=None, target=number)
+    return number
+
+
+def restore_results(run_dir: Path, number: int) -> None:
+    """Undoes `set_results_aside`. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        (run_dir / numbered_name("config.yaml", number)).replace(run_dir / "config.yaml")
+    _move_results(run_dir, source=number, target=None)
+
+
+def read_summary_of_model(run_dir: Path, number: int | None = None) -> Summary | None:
+    """Returns the summary of a finished run, or of the one that was set aside with this number, if it has its model."""
+    try:
+        summary: Summary = json.loads((run_dir / numbered_name("summary.json", number)).read_bytes())
+        return summary if summary["model"] and (run_dir / numbered_name("model.pt", number)).exists() else None
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def _move_results(run_dir: Path, *, source: int | None, target: int | None) -> None:
+    """Gives the model's files and its summary another number."""
+    if (summary := read_summary_of_model(run_dir, source)) is not None:
+        folder, _, query = summary["model"].rpartition(numbered_name("model.pt", source))
+        summary["model"] = folder + numbered_name("model.pt", target) + query
+        text = json.dumps(summary, indent=2)
+        write_atomically(run_dir / numbered_name("summary.json", target), f"{text}\n".encode())
+        (run_dir / numbered_name("summary.json", source)).unlink()
+
+    for name in _MODEL:
+        with contextlib.suppress(FileNotFoundError):
+            (run_dir / numbered_name(name, source)).replace(run_dir / numbered_name(name, target))
 
 
 def _find_files_of_run(run_dir: Path, patterns: Iterable[str]) -> list[Path]:

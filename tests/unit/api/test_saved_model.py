@@ -1,5 +1,6 @@
 """`load_model` and `predict`, on the files of a run."""
 
+import json
 import sys
 
 import numpy as np
@@ -12,6 +13,7 @@ from ray_gossip import ConfigError, config, load_model, models
 from ray_gossip.cli.predict import predict
 from ray_gossip.data import Scale
 from ray_gossip.data.description import DataDescription
+from ray_gossip.telemetry.earlier_runs import restore_results, set_results_aside
 from tests.unit.trainers import DIGITS
 
 GREY = DataDescription(in_shape=(1, 8, 8), num_outputs=2, class_names=("a\tb", "猫"), scale=Scale(mean=(0,), std=(1,)))
@@ -44,6 +46,28 @@ def test_run_of_earlier_version_loads_without_its_data(tmp_path, capsys, overrid
         torch.testing.assert_close(model.state_dict(), saved.state_dict())
         assert (model.training, model.class_names[0], len(model.class_names)) == (False, first_class, num_classes)
     assert not capsys.readouterr().err
+
+
+def test_reopened_run_gives_its_earlier_models_only_by_name(tmp_path):
+    saved = {}
+    for number, name in ((1, "mlp"), (2, "resnet7")):
+        saved[number] = write_run(tmp_path, f"model.name={name}")
+        (tmp_path / "summary.json").write_text(json.dumps({"model": "s3://a/b/model.pt?region=c", "run_id": name}))
+        assert set_results_aside(tmp_path) == number
+
+    with pytest.raises(ConfigError, match=r"holds no model\.pt: finish the run .* such as .*/model-2\.pt$"):
+        load_model(tmp_path)
+    for number, model in saved.items():
+        for place in (tmp_path, tmp_path.as_uri()):
+            torch.testing.assert_close(load_model(f"{place}/model-{number}.pt").state_dict(), model.state_dict())
+    summary = json.loads((tmp_path / "summary-1.json").read_text())
+    assert summary == {"model": "s3://a/b/model-1.pt?region=c", "run_id": "mlp"}
+
+    (tmp_path / "config.yaml").write_text("a mistake")
+    restore_results(tmp_path, 2)
+    torch.testing.assert_close(load_model(tmp_path).state_dict(), saved[2].state_dict())
+    assert json.loads((tmp_path / "summary.json").read_text())["model"] == "s3://a/b/model.pt?region=c"
+    assert not [*tmp_path.glob("*-2.*")]
 
 
 def test_run_of_earlier_version_keeps_the_thousand_outputs_of_torchvision(tmp_path):

@@ -88,10 +88,8 @@ def test_length_below_work_is_refused_and_earlier_config_is_kept(tmp_path, below
     save_manifest(str(tmp_path / "checkpoints"), replace(manifest, positions=positions))
     with pytest.raises(ConfigError, match=f"trained on 1,150 samples, .* train.{below}: raise it"):
         prepare_starting_point(load(None, [f"train.{below}"]), tmp_path, run_id="a", resume=True)
-    prepare_starting_point(saved, tmp_path, run_id="a", resume=True)
-    assert not (tmp_path / "config-1.yaml").exists()
-    prepare_starting_point(load(None, [f"train.{enough}"]), tmp_path, run_id="a", resume=True)
-    assert load(tmp_path / "config-1.yaml") == saved
+    assert not prepare_starting_point(saved, tmp_path, run_id="a", resume=True)[1].replaces_config
+    assert prepare_starting_point(load(None, [f"train.{enough}"]), tmp_path, run_id="a", resume=True)[1].replaces_config
 
 
 def test_finished_run_is_extended_by_more_shared_steps(tmp_path):

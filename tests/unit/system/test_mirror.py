@@ -10,6 +10,7 @@ from ray_gossip import cli
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.system import mirror, storage
 from ray_gossip.system.mirror import Mirror, fetch
+from ray_gossip.telemetry.earlier_runs import set_results_aside
 from tests.unit.cli.test_status import the_end, training, write
 
 
@@ -77,6 +78,36 @@ def test_files_are_kept_if_the_last_upload_fails_and_the_printed_command_deliver
     assert cli.main(command) == 2
     assert "holds other or newer results" in capsys.readouterr().err
     storage.remove_folder(str(copy.folder))
+
+
+@pytest.mark.parametrize("is_delivered", [False, True], ids=["by the run", "by upload"])
+def test_uri_of_reopened_run_always_has_the_earlier_model_but_never_beside_the_new_config(
+    uri, tmp_path, monkeypatch, is_delivered
+):
+    write(folder := tmp_path / "kept", [*training(), *the_end()], ends=True)
+    storage.upload(folder, uri)
+    states, copy_files = [], storage.copy_files
+
+    def copy_and_look(*arguments):
+        copy_files(*arguments)
+        states.append((storage.read(uri, "config.yaml"), {*storage.list_entries(uri)}))
+
+    def reopen(folder):
+        set_results_aside(folder)
+        (folder / "config.yaml").write_text("longer")
+
+    monkeypatch.setattr(storage, "copy_files", copy_and_look)
+    if is_delivered:
+        reopen(folder)
+        mirror.deliver(folder, uri)
+    else:
+        with Mirror(uri) as copy, copy.writing():
+            reopen(copy.folder)
+
+    assert states[-1][0] == b"longer"
+    for config, names in states:
+        assert names >= {"model.pt", "summary.json"} or names >= {"model-1.pt", "summary-1.json"}
+        assert config != b"longer" or names.isdisjoint({"model.pt", "summary.json"})
 
 
 def test_fetch_updates_its_copy_but_overwrites_no_file_of_the_user(uri, tmp_path):
