@@ -81,8 +81,8 @@ def train(
         monitor: returns a context for the run's folder, such as a TensorBoard server. It is entered before Ray starts,
             and exited after the summary is printed.
         trial: the Ray Tune trial that this run is part of, if any.
-        resume: take over or resume the run in `run_dir`, or start it. A finished run is left as it is unless this
-            config has more steps.
+        resume: take over or resume the run in `run_dir`, or start it. A finished run takes another config only if
+            that has more steps.
         duration_s: stop gracefully after this much training, once the swarm has recovered from injected faults. If
             None, stop after `train.epochs` or `train.local_steps`.
         terms: how messages name `resume` and `run_dir`.

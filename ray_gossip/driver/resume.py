@@ -47,6 +47,10 @@ from ray_gossip.text import format_count, shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
 
+# Keys, or their beginnings, that a finished run takes, and those that only a local step uses.
+_KEYS_OF_FINISHED_RUN = ("tracking.", "silence", "module_path")
+_KEYS_OF_STEPS = ("optimizer.", "gossip.alpha", "gossip.steps", "gossip.delay", "gossip.outer")
+
 
 @dataclass(frozen=True)
 class OptionNames:
@@ -116,6 +120,7 @@ class ResumePoint:
     place: str | None = None
     log_dir: Path | None = None  # the folder with the records of the run so far, if there are any
     replaces_config: bool = False  # the folder has another config, which must be kept
+    changes_for_steps: Sequence[str] = ()  # changed keys that have no effect unless the run takes another step
     notices: list[str] = field(default_factory=list)
 
     def keep_shards(self, config: Config) -> Config:
@@ -191,44 +196,69 @@ def describe_config_changes(config: Config, run_dir: Path) -> list[str]:
     previous = _previous_config(run_dir)
     if previous is None:
         return [f"{run_dir / 'config.yaml'} cannot be read, so none of its settings are used"]
+    return [f"changing {change}" for change in _changes_by_key(previous, config).values()]
+
+
+def _changes_by_key(previous: Config, config: Config) -> dict[str, str]:
+    """Returns a text such as `seed from 0 to 1` for each key that differs. A run cannot know its earlier secrets."""
     previous, config = with_absolute_paths(previous), with_absolute_paths(config)
     old, new = (dict(dotted_items(mask_secrets(each.model_dump(mode="json")))) for each in (previous, config))
-    return [
-        f"changing {key} from {json.dumps(old.get(key))} to {json.dumps(new.get(key))}"
+    return {
+        key: f"{key} from {json.dumps(old.get(key))} to {json.dumps(new.get(key))}"
         for key in old | new
         if old.get(key) != new.get(key)
-    ]
+    }
 
 
 def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE) -> Summary | None:
     """Returns the summary of a finished run, or None if it has not finished or `config` extends it.
 
     Raises:
-        ConfigError: the run has finished, and cannot continue with this config.
+        ConfigError: the run has finished, and this config changes a key that would have no effect.
     """
     if (summary := read_summary_of_model(run_dir)) is None:
         return None
-    previous = masked_config(with_absolute_paths(read_run_config(run_dir)))  # earlier versions saved the secrets
-    current = masked_config(with_absolute_paths(config))
-    if previous.train != current.train or previous.model != current.model or previous.data != current.data:
-        key = previous.train.length_key
-        length = getattr(previous.train, key)
-        if config.train.loop is None and (getattr(config.train, key) or 0) <= length:
-            raise ConfigError(
-                f"{terms.resume}: the run in {run_dir} has finished, and had other train, model or data settings: to "
-                f"extend it, set train.{key} above {length:.10g}; for a new run, name a new {terms.run_dir}"
-            )
-        place = checkpoint_place(config, run_dir)
-        if place is None or latest_committed_step(place) is None:
-            weights = shell_command([f"model.weights={run_dir}/model.pt"])
-            how = "load it in train.loop" if config.train.loop is not None else f"set {weights}"
-            raise ConfigError(
-                f"{terms.resume}: the run in {run_dir} has finished without a checkpoint to resume from: to start a "
-                f"new run from its model, name a new {terms.run_dir} and {how}"
-            )
-        return None
-    summary |= result_paths(run_dir, has_model=True)  # the folder may have been moved
-    return summary
+
+    changes = _changes_to_finished_run(config, run_dir)
+    if not changes:
+        return summary | result_paths(run_dir, has_model=True)  # the folder may have been moved
+
+    if config.train.loop is None:
+        previous = read_run_config(run_dir)
+        length_key = previous.train.length_key
+        length = getattr(previous.train, length_key)
+        may_train_more = (getattr(config.train, length_key) or 0) > length
+        how_to_extend = f"set train.{length_key} above {length:.10g}"
+    else:  # only the loop knows its length, so `Run.finish` checks that it has trained
+        may_train_more = any(key.startswith("train.loop") for key in changes)
+        how_to_extend = "ask its loop for more work in train.loop_args"
+    if not may_train_more:
+        raise ConfigError(
+            f"{terms.resume}: the run in {run_dir} has finished, so changing {', '.join(changes.values())} would have "
+            f"no effect: for a new run, name a new {terms.run_dir}; to extend this one, {how_to_extend}"
+        )
+
+    place = checkpoint_place(config, run_dir)
+    if place is None or latest_committed_step(place) is None:
+        weights = shell_command([f"model.weights={run_dir}/model.pt"])
+        how = "load it in train.loop" if config.train.loop is not None else f"set {weights}"
+        raise ConfigError(
+            f"{terms.resume}: the run in {run_dir} has finished without a checkpoint to resume from: to start a "
+            f"new run from its model, name a new {terms.run_dir} and {how}"
+        )
+    return None
+
+
+def _changes_to_finished_run(config: Config, run_dir: Path) -> dict[str, str]:
+    """Returns those of `_changes_by_key` that a finished run cannot take unless it trains on."""
+    changes = _changes_by_key(read_run_config(run_dir), config)
+
+    # A value that an earlier version has stored may be read as another, but to repeat it is no change.
+    stored = dict(dotted_items(load_unvalidated_tree(run_dir / "config.yaml")))
+    repeated = {key for key, value in dotted_items(config.model_dump(mode="json")) if (key, value) in stored.items()}
+    return {
+        key: text for key, text in changes.items() if key not in repeated and not key.startswith(_KEYS_OF_FINISHED_RUN)
+    }
 
 
 def prepare_starting_point(
@@ -262,7 +292,7 @@ def prepare_starting_point(
         if source is not None and (shared is None or (trial_path is None and shared.belongs_to_same_run_dir(source))):
             check_no_earlier_checkpoints(source, terms)
     if resume and (run_dir / "config.yaml").exists() and describe_config_changes(config, run_dir):
-        start = replace(start, replaces_config=True)
+        start = replace(start, replaces_config=True, changes_for_steps=_changes_for_steps(config, run_dir))
     if shared is None:
         return source, start
     place = shared.claim_folder(run_id, resume=start.manifest is not None)
@@ -272,6 +302,15 @@ def prepare_starting_point(
             f"new checkpoints go to {place}"
         )
     return place, start
+
+
+def _changes_for_steps(config: Config, run_dir: Path) -> list[str]:
+    """Returns the changes that need another step. An unfinished run may need others for its final average."""
+    if (previous := _previous_config(run_dir)) is None:
+        return []
+    if read_summary_of_model(run_dir) is not None:
+        return [*_changes_to_finished_run(config, run_dir).values()]
+    return [text for key, text in _changes_by_key(previous, config).items() if key.startswith(_KEYS_OF_STEPS)]
 
 
 def _find_resume_folder(
@@ -327,11 +366,8 @@ def _resume_point_in(
     if manifest is None:
         archive_earlier_attempt(run_dir)
         return ResumePoint(notices=["there is no checkpoint to resume from: the run starts from scratch"])
-    if previous is not None and config.train.loop is None and previous.data.holdout != config.data.holdout:
-        raise ConfigError(
-            f"{terms.resume}: another data.holdout would mix the samples for training and for validation: keep "
-            f"data.holdout={json.dumps(previous.data.holdout)}, or name a new {terms.run_dir}"
-        )
+    if previous is not None:
+        _check_beginning_is_unchanged(previous, config, terms)
     num_peers = config.swarm.num_peers
     loaded = {source.name for source in assign_files_to_peers(place, manifest, num_peers=num_peers)}
     local_step = min(file.local_step for file in manifest.peers if file.name in loaded)
@@ -349,6 +385,28 @@ def _resume_point_in(
     )
     log_dir = run_dir if has_events and (run_dir / "events.jsonl").stat().st_size else None
     return ResumePoint(manifest=manifest, place=place, log_dir=log_dir, notices=[*notices, text])
+
+
+def _check_beginning_is_unchanged(previous: Config, config: Config, terms: OptionNames) -> None:
+    """Raises ConfigError for a change of a key whose effect the checkpoint already holds."""
+    if config.train.loop is None and previous.data.holdout != config.data.holdout:
+        raise ConfigError(
+            f"{terms.resume}: another data.holdout would mix the samples for training and for validation: keep "
+            f"data.holdout={json.dumps(previous.data.holdout)}, or name a new {terms.run_dir}"
+        )
+
+    keys = ["seed"]
+    if config.model.pretrained:
+        keys.append("model.pretrained")
+    has_lost_weights = previous.model.weights is not None and not previous.model.weights.expanduser().exists()
+    if config.model.weights is not None and not has_lost_weights:  # a file that has moved needs its new path
+        keys.append("model.weights")
+    changes = _changes_by_key(previous, config)
+    if refused := [changes[key] for key in keys if key in changes]:
+        raise ConfigError(
+            f"{terms.resume}: the run takes its model and its random numbers from a checkpoint, so changing "
+            f"{', '.join(refused)} would have no effect: undo that, or name a new {terms.run_dir}"
+        )
 
 
 def _check_shared_work_is_not_exceeded(config: Config, manifest: Manifest, terms: OptionNames) -> None:

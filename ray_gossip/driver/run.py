@@ -29,7 +29,7 @@ from ray_gossip.driver.ray_metrics import RayMetrics
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint, latest_usable_manifest
 from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.driver.takeover import LivePeer
-from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
+from ray_gossip.errors import ConfigError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.events.records import (
     Notice,
     PeerFinished,
@@ -257,7 +257,8 @@ class Run:
         """Saves the averaged model and writes the summary.
 
         Raises:
-            UserError: every peer was lost before its first local step, for a reason that the user can fix.
+            UserError: every peer was lost before its first local step, for a reason that the user can fix, or a resumed
+                run had no work left for its changed keys.
             DivergedError: the model is not finite.
             SwarmError: work is missing, no peer is left to give its model, or the model cannot be written.
         """
@@ -266,6 +267,7 @@ class Run:
                 f"{format_count(num_missing, 'sample')} of the work had no training, because the last peers that "
                 f"trained were lost; to go on, {self._terms.resume_instructions(self.run_dir)}"
             )
+        self._check_changes_had_effect()
         with self._log.open_atomic("model.pt") as file:
             source = self._supervisor.write_model(
                 file, on_wait=self._report_driver_alive, on_written=self._log.describe_model
@@ -349,6 +351,18 @@ class Run:
         if self._lease is not None:
             self._lease.cancel_grace_period()
             (self.run_dir / LEASE_FILE).unlink(missing_ok=True)
+
+    def _check_changes_had_effect(self) -> None:
+        """Undoes a resume and raises ConfigError if its changed keys needed a step, but no work was left."""
+        changes = self._resume_point.changes_for_steps
+        has_trained = self._num_restarts or any(peer.may_have_trained for peer in self.state.peers.values())
+        if changes and self._supervisor.has_finished and not has_trained:
+            assert self._earlier_number is not None
+            self._exit_stack.callback(restore_results, self.run_dir, self._earlier_number)
+            raise ConfigError(
+                f"{self._terms.resume}: the run has no work left, so changing {', '.join(changes)} would have no "
+                f"effect: undo that, lengthen the run, or name a new {self._terms.run_dir}"
+            )
 
     def _undo_untried_config(self) -> None:
         """Undoes a resume that has taken no step, so that no later one inherits a mistake."""

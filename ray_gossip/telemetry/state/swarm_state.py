@@ -207,6 +207,11 @@ class PeerState:
         return latest.local_step if latest else 0
 
     @property
+    def may_have_trained(self) -> bool:
+        """Whether it has taken a step since the run began or resumed, or replaces a process that may have."""
+        return self.started is not None and (self.local_step > self.started.local_step or self.started.incarnation > 0)
+
+    @property
     def loss(self) -> float | None:
         """The latest training loss."""
         return self.progress.loss if self.progress else None

@@ -11,7 +11,7 @@ from ray_gossip.api import launch
 from ray_gossip.checkpoints.manifest import save_manifest
 from ray_gossip.checkpoints.position import BlockSet, EpochLayout, Position, SavedPosition
 from ray_gossip.config import dump, load
-from ray_gossip.config.gossip import PLAIN_MEAN
+from ray_gossip.config.gossip import FORMAT_LINE, PLAIN_MEAN
 from ray_gossip.driver.resume import (
     config_for_resume,
     describe_config_changes,
@@ -92,10 +92,59 @@ def test_length_below_work_is_refused_and_earlier_config_is_kept(tmp_path, below
     assert prepare_starting_point(load(None, [f"train.{enough}"]), tmp_path, run_id="a", resume=True)[1].replaces_config
 
 
-def test_finished_run_is_extended_by_more_shared_steps(tmp_path):
-    with RunLog(tmp_path, Observer(load(None, ["train.steps=100"])), run_id="a") as log:
+def save_finished_run(run_dir, *overrides):
+    config = load(None, overrides)
+    with RunLog(run_dir, Observer(config), run_id="a") as log:
         log.write_summary(model=log.save_file("model.pt", b"a model"))
-    write_checkpoint(tmp_path / "checkpoints", 100)
+    write_checkpoint(run_dir / "checkpoints", 100, model=config.model.model_dump(mode="json"))
+
+
+@pytest.mark.parametrize("kind", ["train.steps=100", "train.loop=a:b"])
+@pytest.mark.parametrize(
+    "change",
+    ["gossip.alpha=0.25", "optimizer.lr=0.5", "seed=1", "swarm.num_peers=3", "emulate.slowdown=2", "checkpoint.keep=9"],
+)
+def test_finished_run_refuses_a_changed_key_and_stays_as_it_is(tmp_path, capsys, kind, change):
+    save_finished_run(tmp_path, kind)
+    before = {path: path.read_bytes() for path in tmp_path.glob("*.*")}
+    assert cli.main(["train", change, "--resume", "--run-dir", str(tmp_path)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert f"has finished, so changing {change.partition('=')[0]} from " in line
+    assert {path: path.read_bytes() for path in tmp_path.glob("*.*")} == before
+
+
+@pytest.mark.parametrize("change", ["seed=0", "silence=pace", "tracking.project=p", "module_path=moved"])
+def test_finished_run_takes_keys_that_do_not_concern_its_training(tmp_path, change):
+    save_finished_run(tmp_path)
+    assert summary_if_finished(config_for_resume(tmp_path, None, [change])[0], tmp_path)["run_id"] == "a"
+
+
+def test_finished_run_of_an_earlier_version_takes_its_own_config(tmp_path):
+    save_finished_run(tmp_path, "gossip.min_group_size=2")
+    file = tmp_path / "config.yaml"
+    file.write_text(file.read_text().removeprefix(FORMAT_LINE).replace("  delay: null\n", ""))
+    config, _ = config_for_resume(tmp_path, file)
+    assert len(describe_config_changes(config, tmp_path)) == 2
+    assert summary_if_finished(config, tmp_path)["run_id"] == "a"
+
+
+@pytest.mark.parametrize("change", ["seed=1", "model.weights=other.pt", "data.holdout=0.1"])
+def test_checkpoint_refuses_another_beginning(tmp_path, change):
+    save_finished_run(tmp_path)
+    config, _ = config_for_resume(tmp_path, None, ["train.local_steps=5000", change])
+    with pytest.raises(ConfigError, match=change.partition("=")[0]):
+        prepare_starting_point(config, tmp_path, run_id="b", resume=True)
+
+
+@pytest.mark.parametrize("weights", ["moved.pt", "null"])
+def test_run_resumes_after_its_first_weights_have_moved(tmp_path, weights):
+    save_finished_run(tmp_path, f"model.weights={tmp_path}/gone.pt")
+    config, _ = config_for_resume(tmp_path, None, ["train.local_steps=5000", f"model.weights={weights}"])
+    assert prepare_starting_point(config, tmp_path, run_id="b", resume=True)[1].manifest.mark == 100
+
+
+def test_finished_run_is_extended_by_more_shared_steps(tmp_path):
+    save_finished_run(tmp_path, "train.steps=100")
     assert summary_if_finished(load(None, ["train.steps=101"]), tmp_path) is None
     with pytest.raises(ConfigError, match=r"set train\.steps above 100"):
         summary_if_finished(load(None, ["train.steps=99"]), tmp_path)
