@@ -165,7 +165,7 @@ def _best_config_files(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdi
 
 
 def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str], *, is_ddp_ahead: bool = False) -> str:
-    config = configs.replace_values(sweep.config(best.point), {"emulate": {}})
+    config = configs.replace_values(sweep.config(best.point), {"emulate": {}, "faults": {}})
     chosen = {key: value for key, value in best.point.items() if key not in dict(sweep.condition(best.point))}
 
     lines = ["The verdict of the sweep:"]
@@ -174,7 +174,9 @@ def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str], *, is
             to_masked_printable_line(sentence).removeprefix("- "), 118, initial_indent="- ", subsequent_indent="  "
         )
     lines.append(f"This is the best setting{' after DDP' * is_ddp_ahead}: {format_point(sweep, chosen)}")
-    lines.append("It has the keys that differ from their defaults, and runs on the real network.")
+    lines.append(
+        "It has the keys that differ from their defaults, and runs on the real network, without injected faults."
+    )
     lines.append("Train or submit it from the folder in which the sweep was started.")
     return "".join(f"# {line}\n" for line in lines) + dump_changes(config)
 

@@ -21,6 +21,7 @@ from ray_gossip.tuning.progress import Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import _best_config_yaml, build_report
 from ray_gossip.tuning.report_text import print_report
+from tests.unit.tuning.made_up import run_made_up
 from tests.unit.tuning.test_tuning import ATrial, an_outcome
 
 KEY = "train.loop_args.text"
@@ -105,6 +106,15 @@ def test_swept_values_round_trip_through_best_and_sweep_yaml(value, tmp_path):
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
     assert configs.load(tmp_path / "best.yaml") == configs.replace_values(sweep.base, {KEY: value})
     assert sweeps.load_saved_sweep(str(tmp_path)) == sweep
+
+
+@pytest.mark.parametrize(
+    "faults", ["faults.per_peer_hour=2", "faults.plan=[{kind: kill, at_s: 1}]", "space.faults.per_peer_hour.grid=[2]"]
+)
+def test_best_config_has_neither_faults_nor_emulation(faults, tmp_path):
+    sweep = sweeps.load(None, ["space.gossip.alpha.grid=[0.5]", "emulate.mbit_per_s=10", "tune.seeds=1", faults])
+    best = rank_settings(sweep, run_made_up(sweep))[0]
+    assert configs.read_yaml(_best_config_yaml(sweep, best, verdict=[])) == {"gossip": {"alpha": 0.5}}
 
 
 @pytest.mark.parametrize(
