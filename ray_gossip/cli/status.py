@@ -153,7 +153,7 @@ def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int
     """Prints the results of runs side by side, and the keys in which they differ. Returns the highest exit code."""
     statuses, results, configs, code = [], [], [], HEALTHY
     for place in places:
-        with open_run(place) as (run_dir, _):
+        with open_run(_run_to_compare(place)) as (run_dir, _):
             statuses.append(status_as_json(run := replay_run(run_dir)))
         code = max(code, status_exit_code(run))
         summary = {key: value for key, value in (run.summary or {}).items() if key in _COMPARED and value is not None}
@@ -172,6 +172,17 @@ def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int
         table.add_row(*(Text(to_masked_printable_line(cell), overflow="fold") for cell in (key, *values)))
     open_console(stream).print(table)
     return code
+
+
+def _run_to_compare(place: str) -> str:
+    """Returns the place of a sweep's best trial, and any other place as it is."""
+    if (sweep := latest_sweep(place)) is None:
+        return place
+    from ray_gossip.tuning.report import read_report
+
+    if (best := read_report(sweep)["best"]) is None:
+        raise ConfigError(f"the sweep in {sweep} has no trial with a score: name one of its trials")
+    return join_path(sweep, best["trial"])
 
 
 def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int:

@@ -79,11 +79,12 @@ def hyperparameter_importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict
         return {}
 
     shares, noise = {}, max(unexplained, 1e-12 * total) / num_free
-    for key in columns:
+    keys = [key for key in columns if key != "seed"]  # nobody tunes it, but to fit it lowers the noise
+    for key in keys:
         without, num_free_without = _fit([each for other, each in columns.items() if other != key], values)
         explained, num_used = without - unexplained, num_free_without - num_free
         chance = fdtrc(num_used, num_free, explained / num_used / noise) if num_used else 1.0
-        shares[key] = (explained - num_used * noise) / total if chance < _SIGNIFICANCE / len(columns) else 0.0
+        shares[key] = (explained - num_used * noise) / total if chance < _SIGNIFICANCE / len(keys) else 0.0
     return dict(sorted(shares.items(), key=lambda item: -item[1]))
 
 

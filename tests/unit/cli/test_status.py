@@ -17,8 +17,11 @@ from ray_gossip.cli.status import status_as_json
 from ray_gossip.config import dump, parse, replace_values
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import Notice, Record, RoundReport, RunResumed
-from ray_gossip.telemetry import Observer, ReplayedRun, Replayer, RunLog, replay_run
+from ray_gossip.telemetry import Observer, ReplayedRun, Replayer, RunLog, dump_json, replay_run
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.report import build_report
 from tests.unit.telemetry_records import because, evaluation, finished, lost, progress, report, sketches, started
+from tests.unit.tuning.made_up import fate, run_made_up
 
 Command = Callable[..., str]
 PEERS = range(4)
@@ -312,6 +315,22 @@ def test_status_compares_results_and_differing_keys(tmp_path: Path, run: Command
     assert [each["is_well"] for each in runs] == [True, False]
     assert "--watch shows one run" in run("status", str(other), "--watch", code=2)
     assert "holds no run" in run("status", str(tmp_path / "absent"), code=2)
+
+
+def test_status_compares_the_winners_of_sweeps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.1, 0.2]", "tune.objectives=merged_loss", "tune.seeds=1"])
+    outcomes = run_made_up(sweep, lambda point: fate([point["optimizer.lr"]]))
+    for name, trials in (("a", outcomes), ("b", outcomes[1:]), ("empty", [])):
+        for trial in outcomes:
+            write(tmp_path / name / trial.name, [*training(), *the_end()], ends=True)
+        (tmp_path / name / "sweep.yaml").write_text(sweep.dump())
+        (tmp_path / name / "report.json").write_text(dump_json(build_report(sweep, trials, place=name)))
+
+    assert cli.main(["status", str(tmp_path / "a"), (tmp_path / "b").as_uri(), "--json"]) == 0
+    compared = [each["run_dir"] for each in json.loads(capsys.readouterr().out)["runs"]]
+    assert compared == [str(tmp_path / "a/trial-001"), (tmp_path / "b/trial-002").as_uri()]
+    assert cli.main(["status", str(tmp_path / "a"), str(tmp_path / "empty")]) == 2
+    assert "has no trial with a score" in capsys.readouterr().err
 
 
 def test_why_names_a_peer_that_often_listens(tmp_path: Path, run: Command) -> None:

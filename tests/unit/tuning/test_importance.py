@@ -88,6 +88,13 @@ def test_repeated_seeds_tell_the_effects_in_a_small_grid_from_noise():
     assert hyperparameter_importance(sweep, run_made_up(sweep, fate_of))["gossip.alpha"] > 0.4
 
 
+def test_swept_seed_has_no_impact():
+    sweep = sweeps.load(None, ["tune.objectives=merged_loss", GRIDS[0], "space.seed.grid=[0, 1, 2]"])
+    outcomes = run_made_up(sweep, lambda point: fate([point["seed"] + point["gossip.alpha"]]))
+    shares = hyperparameter_importance(sweep, outcomes)
+    assert shares == {"gossip.alpha": pytest.approx(0.13, abs=0.01)}
+
+
 def test_early_stopping_gives_no_key_an_impact():
     sweep = load(*RANGES, "tune.num_samples=20", "tune.scheduler=asha")
     assert not any(hyperparameter_importance(sweep, run_with_scheduler(sweep, random.Random(0), effect=0)).values())
