@@ -322,9 +322,6 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
                 f"the target is for the loop's metric {name}; for another one, add {direction}:NAME to tune.objectives"
             )
             notices.append(Notice.create(text, code="sweep_settings"))
-    if is_uri(place) and mask_secrets_for_printing(place) != place:
-        text = "Ray Tune saves the password of --run-dir in the sweep's files: give it in the environment instead"
-        notices.append(Notice.create(text, code="saved_password"))
     configs = configs_to_validate(sweep, points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:

@@ -129,6 +129,8 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
 
     file, overrides = resolve_config_arguments(options.config)
     place: str | None = options.run_dir
+    if place is not None:
+        sweeps.check_place_has_no_password(place)
     if not options.dry_run:
         _require_peer_machine("tune")
         _check_run_dir_outlives_ray_job(place)
@@ -227,6 +229,10 @@ def handle_submit(options: Namespace, _: GracefulStop) -> int:
         is_sweep = Path(name).name == "sweep.yaml"
     else:
         file, config, is_sweep = _check_submitted_config(options)
+    if is_sweep:
+        from ray_gossip.tuning.sweep import check_place_has_no_password
+
+        check_place_has_no_password(options.run_dir)
     from ray_gossip.cli import submission
 
     return submission.submit(

@@ -20,7 +20,7 @@ NoticeCode = Literal[
     "unused_gpus",  # a peer trains on fewer GPUs or processes than it has
     "torch_release",  # a feature is off, because the installed torch lacks a private name
     "sweep_settings",  # a sweep skips points, does not vary a key, or has a doubtful objective
-    "saved_password",  # Ray Tune saves the password of the sweep's URI
+    "saved_password",  # only in earlier versions: a sweep now refuses a URI with a password
     # The built-in loop
     "data",  # what was found, skipped or assumed while the data was read
     "data_download",  # how much of the data set has been downloaded

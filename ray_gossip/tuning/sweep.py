@@ -13,7 +13,7 @@ from ray_gossip.config.data import earlier_folder_values, earlier_shard_values
 from ray_gossip.config.data_sources import find_source
 from ray_gossip.config.gossip import FORMAT_LINE, earlier_gossip_values
 from ray_gossip.config.loading import EXCLUSIVE_KEYS, Tree, apply_overrides, with_absolute_paths
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, mask_secret_patterns
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.tuning import space as spaces
@@ -190,6 +190,15 @@ def read_saved_tree(place: str | None) -> Tree:
     if isinstance(tree.get("tune"), dict):
         tree["tune"] = WITHOUT_REPEATS | tree["tune"]
     return tree
+
+
+def check_place_has_no_password(place: str) -> None:
+    """Raises ConfigError for a URI with a password, which Tune would write into the sweep's own files."""
+    if storage.is_uri(place) and (masked := mask_secret_patterns(place)) != place:
+        raise ConfigError(
+            f"Ray Tune would save the password of --run-dir {masked} in the sweep's files: remove it from the URI, and "
+            "give it in the environment, such as in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
 
 
 def holds_sweep(place: str) -> bool | None:

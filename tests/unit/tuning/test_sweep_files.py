@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 from ray.tune.logger import JsonLoggerCallback
 
+from ray_gossip import cli
 from ray_gossip import config as configs
 from ray_gossip.api import launch
 from ray_gossip.errors import ConfigError
@@ -148,3 +149,14 @@ def test_masked_secret_in_search_space_raises_error_naming_key():
         loop_sweep(
             "space.train.loop_args.token.grid=[hunter2-one, hunter2-two]"
         ).with_masked_secrets().check_no_masked_secrets()
+
+
+@pytest.mark.parametrize("command", [["tune"], ["tune", "--resume"], ["submit", "--no-wait"]])
+@pytest.mark.parametrize("uri", ["file://me:hunter2-uri@localhost{}/sweep", "file://{}/sweep?token=hunter2-uri"])
+def test_password_in_uri_is_refused_before_anything_is_written(command, uri, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("ray_gossip.cli.submission.JobSubmissionClient", lambda *_, **__: pytest.fail("it was asked"))
+    assert cli.main([*command, "space.seed.grid=[1, 2]", "--run-dir", uri.format(tmp_path)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "would save the password" in line
+    assert "hunter2" not in line
+    assert not [*tmp_path.iterdir()]
