@@ -95,6 +95,7 @@ class HParamsLogger(LoggerCallback):
         self._sweep = sweep
         self._table = _Table(sweep, place)
         self._files: dict[str, tuple[RewritableEventFile, ...]] = {}  # by trial id: its row, its curves, its overview
+        self._drawn_steps: dict[str, float] = {}  # by trial id: the step of its latest points
 
         self._curve_tags = {name: f"{_RESULT}{name}" for name in self._table.metrics if name not in TARGET_METRICS}
         own = map(objective_metric_name, sweep.settings.user_objectives)
@@ -111,19 +112,24 @@ class HParamsLogger(LoggerCallback):
         curves = _keep_only_curves(folder / FILE)
         overview = _new_file(folder.with_name("curves") / self._run_name(trial), Summary(), began_at=_FIRST_OF_ALL)
         self._files[trial.trial_id] = (row, curves, overview)
+        self._drawn_steps[trial.trial_id] = trial.last_result.get("local_step", 0)
 
     def log_trial_result(self, iteration: int, trial: Trial, result: dict[str, Any]) -> None:
         if trial.trial_id not in self._files:
             self.log_trial_start(trial)
         row, curves, overview = self._files[trial.trial_id]
         row.add(self._table.result_event(result))
-        curves.add(_scalars_event(result, self._curve_tags))
-        if result["local_step"]:
+
+        # The results between two evaluations repeat the step of the first, but have the figures of later steps.
+        if result["local_step"] != self._drawn_steps[trial.trial_id] or result.get("done"):
+            self._drawn_steps[trial.trial_id] = result["local_step"]
+            curves.add(_scalars_event(result, self._curve_tags))
             overview.add(_scalars_event(result, self._overview_tags))
 
     def log_trial_end(self, trial: Trial, failed: bool = False) -> None:
         if trial.trial_id in self._files:
             row, *_ = self._files.pop(trial.trial_id)
+            del self._drawn_steps[trial.trial_id]
             row.add(_end_event(has_failed=failed or DIVERGED in trial.last_result))
 
     def _run_name(self, trial: Trial) -> str:

@@ -29,6 +29,7 @@ class Measurement:
     scores: dict[str, float]
     evaluation_s: float = 0.0  # that `train_s` leaves out
     clock: ClockReading | None = None  # of a peer
+    consensus_distance: float = math.nan  # of a swarm, after its latest round
 
 
 def measure_now(state: SwarmState, clock: SwarmClock) -> Measurement:
@@ -44,6 +45,7 @@ def measure_now(state: SwarmState, clock: SwarmClock) -> Measurement:
         bytes_sent=state.bytes_sent,
         share_done=share_done(state),
         scores=mean_metrics(map(_latest_scores, peers)),
+        consensus_distance=_latest_distance(state),
     )
 
 
@@ -156,6 +158,7 @@ class Measurements:
             evaluation_s=max(wall_s.values()) - train_s,
             bytes_sent=bytes_sent,
             scores=mean_metrics(each.scores for each in parts),
+            consensus_distance=_latest_distance(self._state),  # a round is complete only once all peers have reported
         )
 
 
@@ -173,6 +176,10 @@ def _latest_readings(state: SwarmState) -> dict[int, ClockReading]:
         if known := [_reading_of(each) for each in (peer.progress, peer.evaluation, peer.finished) if each]:
             readings[peer.peer_index] = max(known)
     return readings
+
+
+def _latest_distance(state: SwarmState) -> float:
+    return state.last_round.consensus_distance if state.last_round else math.nan
 
 
 def _latest_scores(peer: PeerState) -> dict[str, float]:

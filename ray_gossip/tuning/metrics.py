@@ -18,7 +18,7 @@
 | `best_score` | with a target: the best value of its metric so far |
 | `compute_s` | the mean time in which all peers compute a local step, if each step waits for its slowest peer |
 | `ddp_step_s` | for the baseline `ddp`: the calculated time of a step. Its bytes and seconds are calculated too |
-| `consensus_distance` | after the latest complete round before the final round |
+| `consensus_distance` | after the latest round until that evaluation; never after the final round |
 | `mean_consensus_distance` | its mean over the rounds so far |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `rounds_per_peer`, `rounds_missed_share` | the rounds in which a peer averaged, and the share of its other rounds |
@@ -181,6 +181,7 @@ class Scores:
             "compute_s": slowest_compute_s(state) if self._ddp is None else _none_to_nan(self._ddp.compute_s),
             "ddp_step_s": math.nan if self._ddp is None else self._ddp.step_s(state),
             "share_done": measured.share_done,
+            "consensus_distance": measured.consensus_distance,
             "finished": int(summary is not None),
             **self._target_metrics,
             **self._swarm_metrics(),
@@ -223,7 +224,6 @@ class Scores:
 
         return {
             "train_loss": _mean(peer.loss for peer in peers),
-            "consensus_distance": state.last_round.consensus_distance if state.last_round else math.nan,
             "mean_consensus_distance": _ratio(state.distance_sum, state.num_distances),
             **rounds,
             "rounds_per_peer": _ratio(rounds["rounds_averaged"], len(state.initial_peers)),

@@ -43,7 +43,7 @@ _PEER_OVERVIEW = {
     "round/staleness_steps": f"{ROUNDS}/staleness in steps",
 }
 _SWARM_OVERVIEW = {
-    "swarm/consensus_distance_before": f"{ROUNDS}/consensus distance",
+    "swarm/consensus_distance_before": f"{ROUNDS}/consensus distance before a round",
     "swarm/trouble": f"{ROUNDS}/active warnings",
 }
 _MAX_ALERTS = 3  # curves that name a slow or lost peer; more would push the others off the screen

@@ -63,6 +63,25 @@ def test_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
     assert hparams_table(tmp_path)[2]["trial-001/hparams"]["optimizer.lr"] == 0.2
 
 
+def test_curves_have_each_point_at_its_step(tmp_path):
+    logger, trial = start_trial(tmp_path, {"seed": 0}, "space.seed.grid=[0]")
+    for step, value in ((0, 9), (60, 1), (60, 9), (120, 2), (120, 9)):
+        trial.last_result = {"local_step": step, "consensus_distance": value, "train_loss": value}
+        logger.log_trial_result(1, trial, trial.last_result)
+    logger.log_trial_start(trial)  # a resumed trial repeats its step too
+    logger.log_trial_result(1, trial, trial.last_result)
+    logger.log_trial_result(1, trial, {"local_step": 120, "merged_loss": 3, "done": True})
+
+    board = open_board(tmp_path)
+    (overview,) = (run for run in board.Runs() if run.startswith("curves/"))
+    for run, tag, points in (
+        (overview, "0. sweep/consensus distance", [(60, 1), (120, 2)]),
+        ("trial-001", "trial/train_loss", [(60, 1), (120, 2)]),
+        ("trial-001", "trial/merged_loss", [(120, 3)]),
+    ):
+        assert [(each.step, each.tensor_proto.float_val[0]) for each in board.Tensors(run, tag)] == points
+
+
 def test_column_has_one_type_and_an_unset_key_no_value(tmp_path):
     words = ("space.gossip.steps.grid=[auto, 20]", "space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
     start_trial(tmp_path, {"gossip.steps": 20, "train.clip_norm": None, "baseline": "all"}, *words)

@@ -15,7 +15,18 @@ from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.ddp_costs import DdpCosts, slowest_compute_s
 from ray_gossip.tuning.measurements import Measurements
 from ray_gossip.tuning.metrics import Scores
-from tests.unit.telemetry_records import a_swarm, evaluation, finished, fold, lost, progress, report, started
+from tests.unit.telemetry_records import (
+    a_swarm,
+    distance,
+    evaluation,
+    finished,
+    fold,
+    lost,
+    progress,
+    report,
+    sketches,
+    started,
+)
 
 SUMMARY = {"merged_accuracy": 0.9, "merged_loss": 0.1}
 
@@ -60,6 +71,15 @@ def test_bytes_include_the_rounds_that_a_peer_only_sums_up():
     fewer = RoundSampler(Config(), peer_index=0, num_peers=1).summarize_omitted_rounds(records, age_s=1)
     assert len(fewer) < len(records) - 500
     assert [each.bytes_sent for each in measure(a_swarm(1), fewer)] == [400e6, 800e6]
+
+
+def test_consensus_distance_is_that_of_the_evaluation_also_in_later_results():
+    state, (x, y) = a_swarm(2), sketches(2, seed=1)
+    apart = [report(0, 0, before=x, after=x), report(1, 0, before=y, after=y)]
+    (found,) = measure(state, [*apart, evaluation(0, 10, 0.5), evaluation(1, 10, 0.5)])
+    fold(state, [report(0, 1, before=x, after=x), report(1, 1, before=y, after=x)])
+    metrics = Scores(state).compute_trial_metrics(local_step=10, measurement=found)
+    assert (metrics["consensus_distance"], state.consensus_distance) == (pytest.approx(distance(x, y)), 0)
 
 
 def test_lost_peer_holds_back_no_measurement():
