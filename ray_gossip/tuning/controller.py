@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import shutil
+from collections.abc import Callable, Collection
 from typing import Any
 from unittest.mock import patch
 
@@ -22,13 +23,14 @@ from ray_gossip.tuning.progress import LOG
 
 
 def adjusted_controller(
-    *, new_budget_s: float | None, swarm_of: Callable[[Point], SwarmConfig]
+    *, new_budget_s: float | None, swarm_of: Callable[[Point], SwarmConfig], unfinished: Collection[str]
 ) -> contextlib.AbstractContextManager[Any]:
     """Returns a context within which Tune runs its trials with the controller below.
 
     Args:
         new_budget_s: replaces the time budget with which a resumed sweep began.
         swarm_of: returns what the trial of a point reserves.
+        unfinished: the ids of the stored trials that must run, even if Tune remembers that they have ended.
     """
     # Tune saves the attributes of its controller, so these are none.
     wait: WaitForRoom | None = None
@@ -44,6 +46,11 @@ def adjusted_controller(
             self._actor_force_cleanup_timeout = TRIAL_CLEANUP_S
             if new_budget_s is not None:
                 self._stopper = TimeoutStopper(new_budget_s)
+
+        def add_trial(self, trial: Trial) -> None:
+            if trial.status == Trial.TERMINATED and trial.trial_id in unfinished:
+                trial = _start_over(trial)
+            super().add_trial(trial)
 
         def step(self) -> None:
             """Raises SwarmError if no trial has found room for too long."""
@@ -77,3 +84,12 @@ def adjusted_controller(
                 super()._trial_task_failure(trial, exception)
 
     return patch("ray.tune.tune.TuneController", Controller)
+
+
+def _start_over(trial: Trial) -> Trial:
+    """Returns a pending trial with the same id, name and point, but without results and checkpoints."""
+    # Tune would upload its own copy of the old results, or give the trial another folder beside that copy.
+    shutil.rmtree(trial.local_path, ignore_errors=True)
+    new = trial.reset()
+    new.trial_id = trial.trial_id
+    return new

@@ -27,7 +27,7 @@ def read_outcomes(place: str, *, will_resume: bool = False) -> dict[str, Outcome
     """Returns all trials that were started, by their id and sorted by name, or none if Tune has not written any.
 
     Args:
-        will_resume: exactly the trials that Tune will continue or restart count as unfinished.
+        will_resume: exactly the trials that a resume will continue or restart count as unfinished.
     """
     filesystem, path = filesystem_for_tune(place)
     try:
@@ -38,12 +38,18 @@ def read_outcomes(place: str, *, will_resume: bool = False) -> dict[str, Outcome
     outcomes = {}
     for trial in sorted(analysis.trials, key=str):
         outcome = build_outcome(trial, read_trial_results(place, str(trial)))
-        if will_resume and trial.status != Trial.TERMINATED:
+        if _has_lost_results(trial, outcome) or (will_resume and trial.status != Trial.TERMINATED):
             outcome = replace(outcome, end="unfinished")
         elif will_resume and outcome.end == "unfinished":
             outcome = replace(outcome, end="stopped_early")
         outcomes[trial.trial_id] = outcome
     return outcomes
+
+
+def _has_lost_results(trial: Trial, outcome: Outcome) -> bool:
+    """Returns whether a trial has ended, but its folder was deleted, or has never got its last result."""
+    has_ended = trial.status == Trial.TERMINATED and "finished" in trial.last_result
+    return has_ended and trial.last_result["finished"] != outcome.metrics.get("finished")
 
 
 def select_metrics(result: Mapping[str, Any]) -> Metrics:

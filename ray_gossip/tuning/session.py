@@ -133,7 +133,11 @@ def run_sweep(
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
         LOG.info("%s; %s", _describe_capacity(sweep, points), watch)
         interrupt = _GracefulInterrupt()
-        controller = adjusted_controller(new_budget_s=new_budget_s, swarm_of=lambda point: sweep.config(point).swarm)
+        controller = adjusted_controller(
+            new_budget_s=new_budget_s,
+            swarm_of=lambda point: sweep.config(point).swarm,
+            unfinished={trial_id for trial_id, each in stored.items() if each.end == "unfinished"},
+        )
         with interrupt, controller, warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
