@@ -166,15 +166,19 @@ def write_final_rows(sweep: Sweep, rankings: Sequence[Ranking], *, place: str, f
 
 def write_first_screen(pictures: Mapping[str, bytes], verdict: Sequence[str], *, place: str, folder: Path) -> None:
     """Writes PNGs by their title, in this order. They replace those of an earlier report."""
+    remove_first_screen(place)
+    values = [image_value(f"{_OVERVIEW}/{title}", png) for title, png in pictures.items()]
+    with contextlib.closing(EventFile(folder)) as file:
+        file.add(*values, plain_text_panel(f"{_OVERVIEW}/verdict", verdict), step=0, wall_time=time.time())
+
+
+def remove_first_screen(place: str) -> None:
+    """Removes the verdict and the pictures of a report from TensorBoard."""
     for name in storage.list_entries(place):
         content = storage.read(place, name) if name.startswith("events.out.tfevents.") else b""
         declares_columns = metadata.EXPERIMENT_TAG.encode() in content and b"trial/bytes_sent" in content
         if _OVERVIEW.encode() in content or declares_columns:  # earlier versions declared them
             storage.remove(place, name)
-
-    values = [image_value(f"{_OVERVIEW}/{title}", png) for title, png in pictures.items()]
-    with contextlib.closing(EventFile(folder)) as file:
-        file.add(*values, plain_text_panel(f"{_OVERVIEW}/verdict", verdict), step=0, wall_time=time.time())
 
 
 def _remove_row(trial_place: str, trial_folder: Path) -> None:

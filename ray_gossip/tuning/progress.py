@@ -15,16 +15,14 @@ from typing import Any
 from ray.tune import Callback
 from ray.tune.experiment import Trial
 
-from ray_gossip.system import storage
 from ray_gossip.system.outages import Patience
-from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, format_duration, shorten
 from ray_gossip.text import format_count
 from ray_gossip.tuning.answer import format_amount
 from ray_gossip.tuning.metrics import DIVERGED, DOWNLOAD, user_metric_names
 from ray_gossip.tuning.names import format_point
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.report import build_report
+from ray_gossip.tuning.report import write_live_report
 from ray_gossip.tuning.results import build_outcome, trial_failure_cause
 from ray_gossip.tuning.settings import objective_metric_name
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, Sweep
@@ -178,10 +176,9 @@ class LiveReport(Callback):
         if (now := time.monotonic()) < self._due_at:
             return
         outcomes = [self._ended.get(trial.trial_id) or _latest_outcome(trial) for trial in trials]
-        report = build_report(self._sweep, outcomes, place=self._place) | {"updated_at": time.time()}
         # The sweep goes on, and `status` shows the age of the last one.
         with contextlib.suppress(OSError), Patience(0.0):
-            storage.write(self._place, LIVE_REPORT_FILE, dump_json(report).encode(errors="backslashreplace"))
+            write_live_report(self._sweep, outcomes, place=self._place)
         self._due_at = now + max(_LIVE_REPORT_S, 20 * (time.monotonic() - now))
 
 

@@ -6,9 +6,11 @@ import json
 import math
 import re
 import textwrap
+import time
 import zlib
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -99,14 +101,38 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     }
     report_json = dump_json(report, indent=2)
     write_atomically(folder / REPORT_FILE, f"{report_json}\n".encode(errors="backslashreplace"))
-    for name in {*REPORT_FILES} - {REPORT_FILE, *texts, *pictures}:  # of an earlier report, which had another target
-        storage.remove(place, name)
 
     sentences = [*(answer(sweep, each) for each in rankings), *replace(verdict, answers=[]).lines]
     cards = draw_cards(sweep, rankings, sentences)
     write_first_screen(cards, [*verdict.lines, *report["assumptions"]], place=place, folder=folder)
     write_final_rows(sweep, rankings, place=place, folder=folder)
     return dict(json.loads(report_json))
+
+
+def write_live_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> None:
+    """Writes the report so far of a sweep whose secrets are masked. Raises OSError."""
+    report = build_report(sweep, outcomes, place=place) | {"updated_at": time.time()}
+    storage.write(place, LIVE_REPORT_FILE, dump_json(report).encode(errors="backslashreplace"))
+
+
+def set_report_aside(saved: Sweep, place: str) -> None:
+    """Moves the report of a sweep that goes on to `report-1/`, or the next such folder. Raises OSError.
+
+    Args:
+        saved: the sweep for which the report was written.
+    """
+    from ray_gossip.tuning.hparams import remove_first_screen  # loads Ray
+
+    rankings, entries = rank_conditions(saved, []), storage.list_entries(place)
+    best_files = [_best_file_name(each, rankings) for each in rankings]
+    names = [name for name in entries if name in (*REPORT_FILES, *best_files)]
+    folder = next(name for name in (f"report-{number}" for number in count(1)) if name not in entries)
+
+    for name in names:  # a URI cannot rename
+        storage.write(storage.join_path(place, folder), name, storage.read(place, name))
+    for name in names:
+        storage.remove_or_raise(place, name)
+    remove_first_screen(place)
 
 
 def read_report(place: str) -> Report:

@@ -49,7 +49,7 @@ from ray_gossip.tuning.hparams import HParamsLogger
 from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time, update_outcome
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
 from ray_gossip.tuning.progress_csv import ProgressCsv
-from ray_gossip.tuning.report import Report, write_report
+from ray_gossip.tuning.report import Report, set_report_aside, write_live_report, write_report
 from ray_gossip.tuning.report_text import print_report
 from ray_gossip.tuning.results import read_outcomes
 from ray_gossip.tuning.search import Points, TrialGenerator, build_scheduler
@@ -103,12 +103,17 @@ def run_sweep(
         saved = load_saved_sweep(place) if resume else None
         budget_s = sweep.settings.tune.time_budget_s
         new_budget_s = budget_s if saved and saved.settings.tune.time_budget_s != budget_s else None
-        if saved is None or saved.dump() != sweep.dump():
+        searcher = Points(masked, points, stored)
+        has_new_config = saved is None or saved.dump() != sweep.dump()
+        if saved is not None and (has_new_config or searcher.count_remaining()):
+            with storage.reraise_as_config_error(f"--resume: cannot keep the earlier report in {place}"):
+                write_live_report(masked, [*stored.values()], place=place)  # first, so that `status` always has one
+                set_report_aside(saved, place)
+        if has_new_config:
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
 
         # An autoscaler sees only the trials that are pending, and Tune's default for a searcher is one.
         set_default_env_vars({"TUNE_MAX_PENDING_TRIALS_PG": str(sweep.settings.max_concurrent or 1)})
-        searcher = Points(masked, points, stored)
         tune_config = _build_tune_config(masked, searcher, points, place, has_new_budget=new_budget_s is not None)
         callbacks = _build_callbacks(masked, searcher, stored, place)
         trainable = _build_trainable(

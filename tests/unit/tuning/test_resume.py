@@ -8,7 +8,8 @@ from ray.tune.search import SearchGenerator
 from ray_gossip import cli
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.tuning import sweep as sweeps
-from ray_gossip.tuning.report import build_report
+from ray_gossip.tuning.hparams import write_first_screen
+from ray_gossip.tuning.report import build_report, set_report_aside
 from ray_gossip.tuning.resume import load_resumed_sweep
 from ray_gossip.tuning.search import Points, TrialGenerator
 from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, run_made_up
@@ -71,6 +72,23 @@ def test_interruption_after_any_trial_gives_the_same_trials(words):
         assert sorted(sweep.identity(each.point) for each in resumed) == sorted(
             sweep.identity(each.point) for each in whole
         )
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_each_earlier_report_moves_to_its_own_folder(tmp_path, scheme):
+    sweep = sweeps.load(None, [*GRID, "space.emulate.mbit_per_s.grid=[10, 100]"])
+    files = ("report.json", "results.csv", "best.yaml", "best-10-Mbit-s.yaml", "best-100-Mbit-s.yaml", "ranking.pdf")
+    (tmp_path / "best-of-mine.yaml").touch()
+    for folder in ("report-1", "report-2"):
+        for name in files:
+            (tmp_path / name).write_text(folder)
+        write_first_screen({}, ["a verdict"], place=str(tmp_path), folder=tmp_path)
+        set_report_aside(sweep, f"{scheme}{tmp_path}")
+    set_report_aside(sweep, f"{scheme}{tmp_path}")  # after a kill, there is no report
+
+    assert {path.name for path in tmp_path.iterdir()} == {"best-of-mine.yaml", "report-1", "report-2"}
+    for folder in ("report-1", "report-2"):
+        assert {path.name: path.read_text() for path in (tmp_path / folder).iterdir()} == dict.fromkeys(files, folder)
 
 
 def test_other_target_ranks_the_same_trials_again(tmp_path):
