@@ -202,6 +202,9 @@ class BuiltinLoop:
         """Adds the loss to the peer's progress. If it has spiked, takes over the model of another peer."""
         trainer, peer, is_stopping = self._trainer, self._peer, self._session.stopping.is_set()
         if (loss := trainer.losses.take_mean(wait=is_stopping or peer.runtime.has_finished_steps)) is None:
+            if peer.runtime.has_finished_steps and self._session.latest_progress is None:
+                # It has resumed without work left, and only its progress tells the driver how much was asked for.
+                return [replace(each, samples_per_s=0.0) for each in peer.runtime.take_progress()]
             return []
         records = [
             replace(each, loss=loss, lr=trainer.lr, data_epoch=trainer.data_epoch)

@@ -436,11 +436,10 @@ class Run:
             notices = [*runner.take_notices(), *coordinator.close()]
         yield from notices
         if coordinator.latest_step >= 0:
-            status = (
-                "is saved"
-                if coordinator.is_requested_checkpoint_complete
-                else "is the latest, and what came after it is lost"
-            )
+            # Peers that have begun the final average save no further checkpoint, but they have trained no more either.
+            holds_all_steps = self.state.is_all_training_in_checkpoint(coordinator.latest_step)
+            is_complete = coordinator.is_requested_checkpoint_complete or holds_all_steps
+            status = "is saved" if is_complete else "is the latest, and what came after it is lost"
             is_trial = self._placement_group is not None  # a sweep is resumed as a whole
             how = "" if is_trial else f"; to go on, {self._terms.resume_instructions(self.run_dir)}"
             yield Notice.create(f"checkpoint {coordinator.latest_step} {status}{how}", code="last_checkpoint")

@@ -118,7 +118,7 @@ def main_metric_names(names: Collection[str]) -> list[str]:
 def _sample_counts(state: SwarmState, samples_per_step: int) -> dict[str, int | None]:
     """Returns counts for which trained = asked - skipped + repeated. Only `trained` is known of every loop."""
     trained = sum(latest.samples for peer in state.peers.values() if (latest := peer.progress or peer.started))
-    if state.work is not None:
+    if state.work is not None and state.work.asked:
         asked, once = state.work.asked, max(0, state.work.done - state.work.skipped)
         trained = max(once, state.work.trained)  # the log lacks a killed peer's last steps, or an earlier run
     elif state.final_step is not None:

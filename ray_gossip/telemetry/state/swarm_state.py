@@ -35,6 +35,7 @@ from ray_gossip.events.records import (
     RoundSummary,
     RunResumed,
     SampleCounts,
+    Saved,
     Usage,
 )
 from ray_gossip.mixing import spread_of_sketches
@@ -154,6 +155,7 @@ class PeerState:
     round: int = -1  # the latest that it has reported or summed up
     finished: PeerFinished | None = None
     is_done: bool = False  # with its local steps
+    last_save: tuple[int, int] | None = None  # the checkpoint, and its local step in that
     lost: PeerLost | None = None
     left: PeerLeft | None = None
     run_has_ended: bool = False
@@ -426,6 +428,8 @@ class SwarmState:
                     self._count_rounds(outcome, causes, len(rounds))
                 self._count_pairs(peer, record.groupmates)
                 self._update_bytes_sent(peer, peer.bytes_sent + record.bytes_sent)
+            case Saved() if not record.cause:
+                peer.last_save = (record.mark, record.local_step)
             case PeerDone():
                 peer.is_done = True
                 peer.total_steps = record.local_step
@@ -457,6 +461,11 @@ class SwarmState:
         stopped_at = max((peer.last_step_at for peer in working if peer.finished), default=-math.inf)
         has_gone_on = any(peer.lost and peer.last_step_at > stopped_at + _SAME_STOP_S for peer in working)
         return self.work.asked - self.work.done if self.work is not None and has_gone_on else 0
+
+    def is_all_training_in_checkpoint(self, checkpoint: int) -> bool:
+        """Returns whether the driver's peers have done all their steps, and have then saved this checkpoint."""
+        peers = [peer for peer in self.live_peers() if peer.peer_index in self.initial_peers]
+        return bool(peers) and all(peer.is_done and peer.last_save == (checkpoint, peer.total_steps) for peer in peers)
 
     def _count_rounds(self, outcome: Outcome, causes: Causes, num_rounds: int) -> None:
         self.rounds[outcome] += num_rounds
@@ -520,6 +529,8 @@ class SwarmState:
         self._first_record_at = math.inf
         self._last_record_at = -math.inf
         self.samples = 0
+        if self.work is not None:  # the run may now have another length, or no shared work
+            self.work = self.work._replace(asked=0)
         self.first_step_time = self.last_round = self.share_done = self.first_share = None
         self._open_rounds.clear()
 
