@@ -85,3 +85,34 @@ class Dropping(Slow):
 
     def forward(self, inputs: Tensor) -> Tensor:
         return super().forward(nn.functional.dropout(inputs, 0.2, self.training))
+
+
+class Gated(Linear):
+    """While the file `gate` exists, it crawls after twelve steps, and writes its process id to `gate.reached`."""
+
+    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, gate: str) -> None:
+        super().__init__(in_shape, num_classes)
+        self._gate = Path(gate)
+        self._num_steps = 0
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        self._num_steps += self.training
+        if self.training and self._num_steps > 12 and self._gate.exists():
+            self._gate.with_suffix(".reached").write_text(str(os.getpid()))
+            time.sleep(1.0)
+        outputs: Tensor = super().forward(inputs)
+        return outputs
+
+
+class SlowLastEvaluation(Linear):
+    """Takes five seconds for each batch of an evaluation, once the run has begun a checkpoint."""
+
+    def __init__(self, in_shape: tuple[int, ...], num_classes: int, *, run_dir: str) -> None:
+        super().__init__(in_shape, num_classes)
+        self._run_dir = Path(run_dir)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if not self.training and any(self._run_dir.glob("checkpoints/*")):
+            time.sleep(5.0)
+        outputs: Tensor = super().forward(inputs)
+        return outputs
