@@ -34,7 +34,7 @@ _SETTINGS_KEY = "ray_gossip.swarm_settings"  # a DHT serves one swarm
 _SETTINGS_TTL_S = 120.0
 _POLL_S = 0.2
 _RUN_ID = re.compile(r"[\w.-]{1,200}", re.ASCII)  # restricted, because it becomes a folder name
-_MAX_CONTACTS = 8  # seeds to try; peers that start together may all be seeds for a moment
+_MAX_CONTACTS = 8  # peers to ask at once, since any of them may be dead
 _RENEW_S = _SETTINGS_TTL_S / 3
 _SETTLE_S = 3.0  # until a peer acts as a seed; when many start at once, each is among the first for a moment
 _CHECK_S = 1.0  # how often a peer checks whether it has become a seed
@@ -101,10 +101,10 @@ class Discovery:
     async def find_members(self) -> None:
         """Gets the current members from a member or a seed, if any answers within a few seconds."""
         membership = self._membership
-        known = [member.peer_id for member in membership.sample_of_others(1)]
+        known = [member.peer_id for member in membership.sample_of_others(_MAX_CONTACTS)]
         self._num_lookups += 1
         # When all peers start at once, a lookup in the DHT for each would take seconds.
-        has_answer = await self._sync_with(known or self._initial_peer_ids[:2])
+        has_answer = await self._sync_with(known or self._initial_peer_ids[:_MAX_CONTACTS])
         if has_answer and (membership.sample_of_others(1) or self._num_lookups <= 2):
             return
         num_syncs = membership.num_syncs
@@ -112,14 +112,12 @@ class Discovery:
             await self._messenger.wait_for(lambda: membership.num_syncs > num_syncs, within_s=ANSWER_S)
 
     async def _sync_with(self, peer_ids: Sequence[str]) -> bool:
-        """Returns whether one of these peers has sent its members."""
+        """Asks all these peers for their members, and waits for the first answer. Returns whether one has come."""
         membership = self._membership
         num_syncs = membership.num_syncs
         for peer_id in peer_ids:
             membership.sync_with(peer_id)
-        await self._messenger.flush(within_s=ANSWER_S)
-        if any(map(self._messenger.was_reached, peer_ids)):
-            await self._messenger.wait_for(lambda: membership.num_syncs > num_syncs, within_s=ANSWER_S)
+        await self._messenger.wait_for_answer(peer_ids, lambda: membership.num_syncs > num_syncs)
         return membership.num_syncs > num_syncs
 
     async def run(self) -> None:
@@ -156,7 +154,7 @@ class Discovery:
         )
 
     async def _contact_seeds(self) -> bool:
-        """Asks one seed that this peer does not know for its members. Returns whether it has reached any."""
+        """Dials the seeds that this peer does not know, and asks the first for its members. Returns whether it has."""
         seeds = values_by_subkey(await self._dht.get(self._key, latest=True, return_future=True))
         unknown = [
             (peer_id, addresses)
@@ -164,12 +162,21 @@ class Discovery:
             if isinstance(peer_id, str) and isinstance(addresses, list) and {*map(type, addresses)} == {str}
             if peer_id != self._membership.own.peer_id and not self._membership.record_of(peer_id)
         ]
-        for peer_id, addresses in unknown[:_MAX_CONTACTS]:
-            if await self._messenger.dial(peer_id, addresses):
-                self._membership.sync_with(peer_id)
-                self._messenger.advance()
-                return True
-        return False
+
+        async def dial(peer_id: str, addresses: Sequence[str]) -> str | None:
+            return peer_id if await self._messenger.dial(peer_id, addresses) else None
+
+        dials = [asyncio.create_task(dial(*seed)) for seed in unknown[:_MAX_CONTACTS]]
+        try:
+            for next_dial in asyncio.as_completed(dials):
+                if reached_id := await next_dial:
+                    self._membership.sync_with(reached_id)
+                    self._messenger.advance()
+                    return True
+            return False
+        finally:
+            for each in dials:
+                each.cancel()
 
     async def _refresh_routing_table(self) -> None:
         """Pings the DHT node of a member. hivemind forgets a node that misses one request, and never calls it again."""

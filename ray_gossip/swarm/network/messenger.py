@@ -119,12 +119,19 @@ class Messenger:
                 continue
             call = self._loop.create_task(self._send_through_daemon(peer_id, wire))
             self._calls[call] = peer_id
-            call.add_done_callback(self._calls.pop)
+            call.add_done_callback(self._end_call)
         if next_at < self._timer_at:  # a timer that fires too early does no harm
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = next_at
             self._timer = self._loop.call_later(max(0.0, next_at - time.monotonic()) + 0.001, self._on_timer)
+        self._wake_waiters()
+
+    def _end_call(self, call: asyncio.Task[None]) -> None:
+        del self._calls[call]
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
         while self._waiters:
             if not (waiter := self._waiters.pop()).done():
                 waiter.set_result(None)
@@ -139,6 +146,17 @@ class Messenger:
             self._waiters.append(waiter := self._loop.create_future())
             await (waiter if deadline == math.inf else asyncio.wait([waiter], timeout=deadline - time.monotonic()))
         return found
+
+    async def wait_for_answer(self, asked: Sequence[str], has_answer: Callable[[], bool]) -> None:
+        """Waits until one of the peers that were just asked has answered, or none will. Dead ones cost no time."""
+
+        def is_over() -> bool:
+            return has_answer() or not any(self._may_answer(peer_id) for peer_id in asked)
+
+        await self.wait_for(is_over, within_s=2 * ANSWER_S)  # for the question, and for its answer
+
+    def _may_answer(self, peer_id: str) -> bool:
+        return peer_id in self._calls.values() or self.was_reached(peer_id) or peer_id in self._poller.connections
 
     async def flush(self, *, within_s: float) -> None:
         """Waits until the packets on their way through libp2p have arrived."""

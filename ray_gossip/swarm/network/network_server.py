@@ -15,6 +15,7 @@ import os
 import pickle
 import random
 import signal
+import statistics
 import sys
 import threading
 import time
@@ -300,7 +301,7 @@ class NetworkServer(Commands):
         return await self._reachability.find_unreachable_members()
 
     async def _rank_donors(self) -> list[Member]:
-        """Returns some other members, the latest generation and the more advanced half first."""
+        """Returns some other members that answer, the latest generation and the more advanced half first."""
         membership = self._membership
         if not membership.has_joined:
             await self._discovery.find_members()
@@ -313,8 +314,16 @@ class NetworkServer(Commands):
             membership.ping(member.peer_id)
         steps = membership.local_steps
         await self._messenger.wait_for(lambda: all(each.peer_id in steps for each in sample), within_s=_TICK_S)
-        answered = sorted(steps[each.peer_id] for each in sample if each.peer_id in steps)
-        middle = answered[len(answered) // 2] if answered else 0
+
+        # Each silent donor would cost a timeout. Only a later generation is worth that.
+        asked = [each.peer_id for each in sample]
+        await self._messenger.wait_for_answer(asked, lambda: any(each in steps for each in asked))
+        answered = [each for each in sample if each.peer_id in steps]
+        if not answered:
+            return sample[:1]  # its failure tells the user why
+        sample = [each for each in sample if each in answered or each.generation > answered[0].generation]
+
+        middle = statistics.median_high(steps[each.peer_id] for each in answered)
         groupmate_ids = {each.peer_id for each in self._protocol.rounds.predict_groupmates()}  # now without the dead
 
         def rank(member: Member) -> tuple[int, ...]:

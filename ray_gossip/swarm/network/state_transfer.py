@@ -90,8 +90,11 @@ class ModelDownload:
     async def _try_donors(self, asked: Sequence[str]) -> StateTransfer | FailedDownload:
         why = "no other peer was found"
         others = dict[str, SwarmError]()
+        silent = set[str]()
         tries = [(peer_id, False) for peer_id in asked[:_CURRENT_ATTEMPTS]] if len(asked) > 1 else []
         for peer_id, accepts_stale in [*tries, *((peer_id, True) for peer_id in asked)]:
+            if peer_id in silent:
+                continue
             try:
                 return await self._download_from(peer_id, accepts_stale=accepts_stale)
             except SwarmError as error:
@@ -99,6 +102,8 @@ class ModelDownload:
             except TRANSFER_ERRORS as error:
                 why = "could not be reached" if isinstance(error, ConnectionError) else str(error)
                 why = why or "it has stopped answering"
+                if isinstance(error, asyncio.TimeoutError):
+                    silent.add(peer_id)
                 logger.info("could not download the model of %s: %r", peer_id, error)
 
         if others and others.keys() == {*asked}:

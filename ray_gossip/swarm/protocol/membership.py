@@ -371,7 +371,9 @@ class Membership:
 
     def _doubts_death(self, dead: Member, is_repair: bool) -> bool:
         """Returns whether to verify a reported death. One that comes in a repair may stem from a healed partition."""
-        return is_repair or self.clock() - self._heard_at.get(dead.peer_id, -math.inf) < DEAD_S / 2
+        if is_repair and self.has_joined:  # a peer that has not joined detects no failures, so it could not verify it
+            return True
+        return self.clock() - self._heard_at.get(dead.peer_id, -math.inf) < DEAD_S / 2
 
     def _refute(self, claimed: Member, sender: str) -> None:
         """Overrides a record of this peer that declares it dead, or stems from its previous network process."""
