@@ -5,6 +5,9 @@ is gone, busy or too late, and any member that a groupmate has removed, and send
 shrink, so they soon agree. The group has formed when all its members have proposed exactly that group. If nobody is
 missing, that takes one message to each groupmate.
 
+A peer that returns from a cut holds many members silent or dead, and its proposal would split the others. So a member
+checks such *accusations* before it follows them, and removes the accuser instead if two are false.
+
 A group *stands* if its previous all-reduce was complete. Its first proposals then travel in the headers of the next
 all-reduce, so it forms without any packet. If a header differs or is late, the same rules go on with packets.
 """
@@ -32,6 +35,7 @@ _REPEAT_SHARE = 0.1  # in a long wait, the pause between repeats grows to this s
 _ANSWER_S = 0.5  # a member that has not answered a repeat for this long is silent, rather than late
 _SUSPECT_S = 1.0  # a member that has not answered for this long may be frozen or cut off
 _AGREE_S = 2.0  # after the deadline, for the members that have come to agree on a smaller group
+_BACK_SOON = (Code.OTHER_VIEW, Code.AHEAD, Code.HAS_MET, Code.GAVE_UP)  # causes of a live member's absence
 _GROUP_ID = struct.Struct("<10sqH")  # a digest of the members, and the stage
 
 
@@ -41,6 +45,7 @@ class Group(NamedTuple):
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
     plans: Mapping[str, RoundPlan] = {}  # by peer id, in the order of the peer indices; none in the final average
+    num_back_soon: int = 0  # live members that it lacks, and that may have formed another group
 
     def keep_only(self, peer_ids: Sequence[str]) -> Group:
         """Returns a smaller group for the same stage."""
@@ -111,6 +116,7 @@ class GroupFormation:
         self._groupmates = {member.peer_id: member for member in scheduled if member.peer_id != self._own.peer_id}
         self._remaining = dict(self._groupmates)  # those in this peer's proposal
         self._proposals: dict[str, Proposal] = {}
+        self._disputed: dict[str, Proposal] = {}  # proposals whose accusations this peer is still checking
         self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
         self._pinged_at = -math.inf  # during the all-reduce
         self._absent = dict(absent or {})
@@ -155,7 +161,7 @@ class GroupFormation:
             return found
         now, silent_s = membership.clock(), _SUSPECT_S + 4 * membership.latency_s
         for peer_id in self._remaining:
-            if peer_id in self._proposals or (record := membership.record_of(peer_id)) is None:
+            if self._has_come(peer_id) or (record := membership.record_of(peer_id)) is None:
                 continue
             if record.is_awaited and now - self._asked_at.get(peer_id, now) < silent_s:
                 return Missing(Lateness.AWAITED, record.peer_index)
@@ -178,6 +184,9 @@ class GroupFormation:
         self._asked_at.pop(sender, None)
         if proposal.stage < self.stage:  # the sender is still at an earlier stage, and will come
             return
+        earlier = self._disputed.pop(sender, proposal)
+        if earlier.stage == proposal.stage and len(earlier.members) < len(proposal.members):  # it was overtaken
+            proposal = earlier
         members = set(proposal.members)
         if self.stands and not self.has_ended:
             self.stands = False
@@ -193,9 +202,15 @@ class GroupFormation:
             self._remove(sender, Cause(Code.AHEAD))
         elif self._has_other_generation(proposal):  # it removes this peer too, and each side may form a group
             self._remove(sender, Cause(Code.OTHER_GENERATION))
-        elif self._is_from_poorly_connected_peer(proposal):
-            self._remove(sender, Cause(Code.OTHER_VIEW))
-        elif short_id(self._own.peer_id) in members:
+        elif self._is_doubtful(proposal):
+            self._disputed[sender] = proposal
+        else:
+            self._follow(sender, proposal)
+
+    def _follow(self, sender: str, proposal: Proposal) -> None:
+        """Removes the members that a groupmate has removed."""
+        members = set(proposal.members)
+        if short_id(self._own.peer_id) in members:
             earlier = self._proposals.get(sender, proposal)
             self._proposals[sender] = min(proposal, earlier, key=lambda each: len(each.members))
             causes = {cause.peer_index: cause for cause in proposal.absent}
@@ -229,11 +244,58 @@ class GroupFormation:
         """In a round of gradients, the history decides instead."""
         return proposal.generation != self._own.generation and self._plan.format.kind != "gradients"
 
-    def _is_from_poorly_connected_peer(self, proposal: Proposal) -> bool:
-        """Returns whether most of the group is silent only for the sender, which would then split the others."""
-        silent = {cause.peer_index for cause in proposal.absent if cause.code is Code.SILENT}
-        audible = [each for each in self._remaining.values() if not self._membership.owes_answer(each.peer_id)]
-        return sum(each.peer_index in silent for each in [self._own, *audible]) > len(proposal.members) > 1
+    def _is_doubtful(self, proposal: Proposal) -> bool:
+        """Returns whether a proposal accuses too many members, of which this peer has no such evidence."""
+        return len(self._find_accused(proposal)) >= self._max_accusations(proposal)
+
+    def _max_accusations(self, proposal: Proposal) -> int:
+        """One false accusation may come from a broken link. A peer that has missed rounds is not even allowed that."""
+        has_other_reference = proposal.plan is not None and proposal.plan.reference_id != self._plan.reference_id
+        return 1 if self._plan.is_lasting and has_other_reference else 2
+
+    def _find_accused(self, proposal: Proposal) -> list[str]:
+        """Returns the members that a proposal gives up for lost, but that may still bring this peer's reference."""
+        if len(proposal.members) <= 1:  # a withdrawal
+            return []
+
+        # Lasting groups stay the same, so a member that is missing without a cause is held dead.
+        accusations = (Code.SILENT, Code.UNREACHABLE, Code.OTHER_VIEW) if self._plan.is_lasting else (Code.SILENT,)
+        codes = {cause.peer_index: cause.code for cause in proposal.absent}
+        accused = []
+        for member in [self._own, *self._remaining.values()]:
+            is_omitted = short_id(member.peer_id) not in proposal.members
+            if is_omitted and codes.get(member.peer_index, Code.OTHER_VIEW) in accusations:
+                accused.append(member.peer_id)
+        return [each for each in accused if self._may_hold_reference(each)]
+
+    def _may_hold_reference(self, peer_id: str) -> bool:
+        proposal = self._proposals.get(peer_id) or self._disputed.get(peer_id)
+        if proposal is None:
+            return not self._ignores_repeats(peer_id)
+        return proposal.plan is None or proposal.plan.reference_id == self._plan.reference_id
+
+    def _has_come(self, peer_id: str) -> bool:
+        return peer_id in self._proposals or peer_id in self._disputed or peer_id == self._own.peer_id
+
+    def _ignores_repeats(self, peer_id: str) -> bool:
+        now = self._membership.clock()
+        return now - self._asked_at.get(peer_id, now) >= _ANSWER_S + 4 * self._membership.latency_s
+
+    def _settle_disputes(self) -> None:
+        while any(self._settle_dispute(sender) for sender in list(self._disputed)):
+            pass  # each removal may settle another dispute
+
+    def _settle_dispute(self, sender: str) -> bool:
+        """Removes an accuser once the accused have come, or follows it once they are gone. Returns whether it has."""
+        proposal = self._disputed[sender]
+        falsely_accused = [*filter(self._has_come, self._find_accused(proposal))]
+        if len(falsely_accused) >= self._max_accusations(proposal):
+            if self._own.peer_id in falsely_accused:  # if no group remains, this peer has come too late
+                self._latest_absent_round = max(self._latest_absent_round, self.stage.round)
+            self._remove(sender, Cause(Code.OTHER_VIEW))
+        elif not self._is_doubtful(proposal):
+            self._follow(sender, self._disputed.pop(sender))
+        return sender not in self._disputed
 
     def fall_back(self) -> None:
         """Sends this peer's proposal in packets, because its header does not suffice."""
@@ -261,6 +323,7 @@ class GroupFormation:
         """Forgets a member's proposal, since it may have died."""
         if not self.has_ended:
             self._proposals.pop(peer_id, None)
+            self._disputed.pop(peer_id, None)
         if self._is_in_header and peer_id in self._remaining:  # the header may be lost too
             self.fall_back()
 
@@ -289,6 +352,7 @@ class GroupFormation:
         now = self._membership.clock()
         if not self.has_ended:
             self._remove_absent_members(now)
+            self._settle_disputes()
             if 1 + len(self._remaining) < self.min_size:
                 self._withdraw()
         if self._has_changed:
@@ -313,12 +377,11 @@ class GroupFormation:
 
     def _members_that_disagree(self) -> list[str]:
         own = set(self.proposal().members)
-        proposals = self._proposals
+        proposals = {each: proposal for each, proposal in self._proposals.items() if each not in self._disputed}
         return [each for each in self._remaining if each not in proposals or set(proposals[each].members) != own]
 
     def _remove_absent_members(self, now: float) -> None:
         waited_s = now - self._began_at
-        answer_s = _ANSWER_S + 4 * self._membership.latency_s
         for peer_id in list(self._remaining):
             record = self._membership.record_of(peer_id)
             if record is None or record.status == "dead":
@@ -335,12 +398,12 @@ class GroupFormation:
             self._deadline = max(self._deadline, now + _AGREE_S)
         if now >= self._deadline:
             self._deadline = now + _AGREE_S + 2 * self._membership.latency_s
-            missing = [peer_id for peer_id in self._remaining if peer_id not in self._proposals]
+            missing = [peer_id for peer_id in self._remaining if not self._has_come(peer_id)]
             # A groupmate may have removed the missing ones just now, so those that have come get time to agree.
             late = self._members_that_disagree() if self._is_overdue else missing
             self._is_overdue = True
             for peer_id in late:
-                if now - self._asked_at.get(peer_id, now) >= answer_s:
+                if self._ignores_repeats(peer_id):
                     self._remove_silent_member(peer_id)
                 else:
                     self._remove(peer_id, Cause(Code.TOO_LATE, f"{waited_s:.2g}"))
@@ -355,12 +418,14 @@ class GroupFormation:
 
     def _remove(self, peer_id: str, cause: Cause) -> None:
         self._absent[peer_id] = cause._replace(peer_index=self._remaining.pop(peer_id).peer_index)
+        self._disputed.pop(peer_id, None)
         if cause.code is Code.SILENT and self._membership.owes_answer(peer_id):
             self._membership.record_silence(peer_id)
         self.fall_back()
 
     def _withdraw(self) -> None:
         self._remaining = {}
+        self._disputed = {}
         self._has_changed = self.has_ended = True
 
     def _form_group(self) -> None:
@@ -371,8 +436,16 @@ class GroupFormation:
             if plan is not None:
                 plans[member.peer_id] = plan
         group = _make_group((self._own.peer_id, *self._remaining), self.stage) if self._absent else self.scheduled
-        self.group = Group(group.id, group.members, plans)
+
+        # Members may know of different causes, but must come to the same decision.
+        all_causes = [self.absent, *(self._proposals[peer_id].absent for peer_id in self._remaining)]
+        self.group = Group(group.id, group.members, plans, min(map(count_back_soon, all_causes)))
         self.has_ended = True
+
+
+def count_back_soon(absent: Causes) -> int:
+    """Returns how many of the absent members are alive, and have only been out of step."""
+    return sum([cause.code in _BACK_SOON for cause in absent])
 
 
 def _make_group(peer_ids: tuple[str, ...], stage: Stage) -> Group:

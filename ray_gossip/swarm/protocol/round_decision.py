@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.mixing.worth import Worth, find_best, worth_of_mean
-from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.group_formation import Group, count_back_soon
 from ray_gossip.swarm.protocol.round_plan import (
     MAX_SHORT_COUNT,
     NO_REFERENCE,
@@ -23,8 +23,6 @@ from ray_gossip.swarm.protocol.round_plan import (
     PacePlan,
     RoundPlan,
 )
-
-_BACK_SOON = (Code.OTHER_VIEW, Code.AHEAD, Code.HAS_MET, Code.GAVE_UP)  # causes of an absence
 
 
 class RoundDecision(NamedTuple):
@@ -56,7 +54,9 @@ def decide_round(
     obstacle: Causes | None = None
     if catching_up and len(group.members) < min_size:
         obstacle = ()
-    elif not (has_one_reference or catching_up) and agreed.is_lasting and _may_be_back_soon(absent):
+    elif agreed.is_lasting and formed.num_back_soon >= 2:
+        obstacle = absent  # they may have met too, and two means would fork the reference
+    elif not (has_one_reference or catching_up) and agreed.is_lasting and count_back_soon(absent):
         obstacle = absent  # they may hold one of the references, so nobody must drop its own yet
     elif _awaits_holders(group, absent):
         obstacle = (Cause(Code.CATCHING_UP),)
@@ -170,7 +170,3 @@ def _find_misfit(group: Group, agreed: MessageFormat, can_hold: Callable[[Messag
 def _awaits_holders(group: Group, absent: Causes) -> bool:
     """Returns whether the absent members may have met without these, which all return; see `CatchUp.describe`."""
     return bool(absent) and all(plan.recovery.is_returning for plan in group.plans.values())
-
-
-def _may_be_back_soon(absent: Causes) -> bool:
-    return any(cause.code in _BACK_SOON for cause in absent)

@@ -7,7 +7,7 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.protocol.group_formation import GroupFormation, Lateness, short_id
 from ray_gossip.swarm.protocol.messages import Proposal, Stage
 from ray_gossip.swarm.protocol.rounds import Round, Rounds
-from tests.unit.members import WEIGHTS_PLAN, joined_peer, member
+from tests.unit.members import LASTING_PLAN, WEIGHTS_PLAN, change_plan, joined_peer, member
 
 DEADLINE_S = 2.5
 D_IS_LATE = (Cause(Code.TOO_LATE, "2.5", 3),)
@@ -48,19 +48,29 @@ def test_member_that_never_agrees_on_smaller_group_is_removed():
 
 
 @pytest.mark.parametrize(
-    ("heard_by_sender", "owing", "kept"),
-    [("AB", "", "CDE"), ("BC", "", "CDE"), ("AB", "CDE", "B"), ("ABC", "", "BC")],
-    ids=["this peer is heard", "this peer is not heard", "both miss the others", "most are heard"],
+    ("named", "code", "reference_id", "coming", "kept"),
+    [
+        pytest.param("ABC", Code.SILENT, 1, "CDE", "CDE", id="two false accusations"),
+        pytest.param("BCD", Code.SILENT, 1, "CDE", "CDE", id="one is against this peer"),
+        pytest.param("ABC", None, 1, "CDE", "CDE", id="it holds two dead"),
+        pytest.param("ABC", Code.SILENT, 1, "C", "BC", id="two true accusations"),
+        pytest.param("ABC", Code.TOO_LATE, 1, "CDE", "BC", id="it has only waited in vain"),
+        pytest.param("ABCD", Code.SILENT, 1, "CDE", "BCD", id="one false accusation"),
+        pytest.param("ABCD", Code.SILENT, 0, "CDE", "CDE", id="the same after missed rounds"),
+    ],
 )
-def test_peer_that_hears_few_members_does_not_split_the_others(heard_by_sender, owing, kept):
+def test_false_accusations_remove_the_accuser(named, code, reference_id, coming, kept):
+    now, plan = [0.0], change_plan(LASTING_PLAN, reference_id=1)
     members = [member(name, index) for index, name in enumerate("ABCDE")]
-    membership = joined_peer(*members, clock=lambda: 0.0).membership
-    formation = GroupFormation(membership, Stage(0), members, min_size=2, deadline=DEADLINE_S, plan=WEIGHTS_PLAN)
-    for name in owing:
-        membership.expect_answer(name)
+    membership = joined_peer(*members, clock=lambda: now[0]).membership
+    formation = GroupFormation(membership, Stage(0), members, min_size=2, deadline=DEADLINE_S, plan=plan)
 
-    silent = [Cause(Code.SILENT, peer_index=each.peer_index) for each in members if each.peer_id not in heard_by_sender]
-    formation.receive("B", proposal(heard_by_sender, tuple(silent)))
+    absent = tuple(Cause(code, peer_index=each.peer_index) for each in members if code and each.peer_id not in named)
+    formation.receive("B", proposal(named, absent)._replace(plan=change_plan(plan, reference_id=reference_id)))
+    for name in coming:
+        formation.receive(name, proposal("ABCDE")._replace(plan=plan))
+    for now[0] in (0.25, 1.0):
+        formation.advance()
     assert "".join(filter(formation.includes, "BCDE")) == kept
 
 

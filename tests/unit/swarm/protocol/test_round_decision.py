@@ -99,3 +99,11 @@ def test_obstacle_says_why_nobody_averages(plans, options, obstacle):
 
 def test_group_takes_the_bit_budget_of_its_slowest_link():
     assert decide([plan(1, bit_budget=each) for each in (4, 0.25, 32)]).plan.pace.bit_budget == 0.25
+
+
+@pytest.mark.parametrize(
+    ("kind", "num_back_soon", "averages"), [("lasting", 1, True), ("lasting", 2, False), ("common", 2, True)]
+)
+def test_lasting_group_does_not_average_without_two_live_members(kind, num_back_soon, averages):
+    group = Group(bytes(GROUP_ID_BYTES), tuple("AB"), dict.fromkeys("AB", plan(1, kind=kind)), num_back_soon)
+    assert (decide_round(group, can_hold=lambda format: True).obstacle is None) == averages
