@@ -205,6 +205,7 @@ class SwarmClient:
         if self.pacer is not None and self.work.hands_out_samples:
             self.pacer.equal_steps.wait_for_work()
         self.engine.snapshot.serve_model_requests(local_step)
+        self._forward_notices()
         self._save_and_stop_if_asked(local_step)
 
     def _save_and_stop_if_asked(self, local_step: int) -> None:

@@ -66,6 +66,8 @@ class LockstepQueue(BatchQueue):
         ]
         is_complete = sum(each.batch_size for each in trained) >= leader.swarm_batch_size > 0
         next_start = min(each.stop for each in trained) if is_complete else leader.start
+        if len(found) == 1 and self.share.first_open_sample >= self._stop:  # the others have finished without this peer
+            next_start = self._stop
         self._next = next_start, {member.peer_index: each.batch_size for member, each in found}
         self._set_progress(leader.start)
 

@@ -131,10 +131,14 @@ class Share:
 
     def take(self, start: int, stop: int, *, max_loan: float = math.inf) -> Piece | None:
         """Returns samples between two places on the line, or None if there are none to be had now."""
+        if not self.sharing.wait_while_unlinked(self.ledger, stop, on_wait=self._on_wait):
+            return None
         return self._take_remainder(start, stop) or self.sharing.take(self.ledger, start, stop, max_loan=max_loan)
 
     def wait(self, stop: int, *, only_for_own: bool = False) -> Piece | None:
         """See `WorkSharing.wait_for_piece`."""
+        if not self.sharing.wait_while_unlinked(self.ledger, stop, on_wait=self._on_wait):
+            return None
         return self._take_remainder(0, stop) or self.sharing.wait_for_piece(
             self.ledger, stop, on_wait=self._on_wait, only_for_own=only_for_own
         )

@@ -243,6 +243,21 @@ class WorkSharing:
                 )
         return piece
 
+    def wait_while_unlinked(self, ledger: Ledger, stop: int, *, on_wait: Callable[[], None]) -> bool:
+        """Leaves all work to the others while this peer sits out for a broken link, since its training would be lost.
+
+        Returns:
+            Whether this peer may take work. Otherwise the others have done all of it before `stop`.
+        """
+        if self._own.peer_id in self._current_view().unlinked:
+            self.release(ledger)
+        while self._own.peer_id in self._current_view().unlinked:
+            if self._is_wait_over(ledger, stop, only_for_own=False):
+                return False
+            on_wait()
+            self._wait(TICK_S)
+        return True
+
     def wait_for_swarm_position(self, on_wait: Callable[[], None]) -> None:
         """Waits until a peer that has just joined or resumed has heard how far the others are."""
         deadline = self.clock() + self.freeze_s

@@ -227,6 +227,8 @@ class GradientEngine(PeerEngine):
                     about="others",
                 )
                 waited_s = _BRIEF_WAIT_S
+            elif self.network.is_unlinked:  # another notice has said why it waits
+                waited_s = min(waited_s + lap_s, _BRIEF_WAIT_S)
             elif not signals.is_in_allreduce:
                 waited_s += lap_s
             if waited_s >= _BRIEF_WAIT_S or signals.is_in_allreduce:

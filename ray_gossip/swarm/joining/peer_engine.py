@@ -212,7 +212,11 @@ class PeerEngine(ABC):
         """
         if (view := self.network.view) is self._confirmed_view:
             return
-        present = view.present  # a replacement keeps its predecessor's shard even before its first round
+        # The others take over the shard of an unlinked member, whose training they never get.
+        unlinked = view.unlinked - {self.network.identity.peer_id}
+        present = [member for member in view.present if member.peer_id not in unlinked]
+
+        # A replacement keeps its predecessor's shard even before its first round.
         roster = Roster.from_members(each for each in present if each.from_round <= result.round or each.incarnation)
         if not result.is_isolated and self.roster is not None:
             views = zip(roster, self._last_roster, self.roster, strict=True)

@@ -153,6 +153,11 @@ class NetworkClient:
         """The latest round that this peer has begun, including earlier parts of a resumed run; -1 if none."""
         return max(self.signals.last_started_round, self.first_round - 1)
 
+    @property
+    def is_unlinked(self) -> bool:
+        """Whether this peer sits out all rounds, because it cannot reach another member."""
+        return self.identity.peer_id in self.view.unlinked
+
     def open(self, shape: StateShape, *, node: str = "", data: str = "") -> None:
         """Prepares the averaging of states of this shape.
 

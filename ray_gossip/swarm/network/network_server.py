@@ -35,6 +35,7 @@ from hivemind.utils import MPFuture
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
+from ray_gossip.events.causes import CHECK_NETWORK
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Record
 from ray_gossip.state.training_state import StateShape
@@ -555,6 +556,18 @@ class NetworkServer(Commands):
         if self._membership.view is not self._sent_view:
             self._sent_view = self._membership.view
             self._send(ViewUpdate.of(self._membership))
+            self._report_broken_links()
+
+    def _report_broken_links(self) -> None:
+        own = self._membership.own
+        for other in self._sent_view.present:
+            if not own.is_linked_to(other):
+                first, second = sorted([own.name, other.name])
+                text = (
+                    f"{first} and {second} cannot reach each other, so one of them sits out until they can: "
+                    f"{CHECK_NETWORK}"
+                )
+                self._notifier.say_once("unreachable_peer", text, about=other.peer_index)
 
     def _send(self, message: Reply | ReceivedNote | ViewUpdate | Notice | ExitMessage, *files: int) -> None:
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end

@@ -254,6 +254,10 @@ class Pacer:
 
     def _prepare_round(self, local_step: int, apply_missed_rounds: Callable[[int], None]) -> bool:
         """Returns whether a round should begin now. A peer that has missed rounds first needs their means."""
+        if self._network.is_unlinked:
+            self._end_lap_without_groups(local_step)
+            return False
+
         network, is_due = self._network, self._is_due(local_step)
         if not network.has_listened:
             return is_due
@@ -293,9 +297,12 @@ class Pacer:
 
         apply_missed_rounds(local_step)
         if self._is_sitting_out:
-            self.lag.record_members(network.view, is_sitting_out=True)
-            self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
+            self._end_lap_without_groups(local_step)
         return not network.has_listened
+
+    def _end_lap_without_groups(self, local_step: int) -> None:
+        self.lag.record_members(self._network.view, is_sitting_out=True)
+        self.lag.end_lap(local_step, compute_s=self.timer.usual_step_s)
 
     def _wait_if_mean_is_due(self, local_step: int) -> bool:
         """Waits as the table at the top says. Returns whether to apply the round in flight now."""

@@ -6,6 +6,7 @@ is a pure function of these records (`next_step`):
 - **Up.** When each subcell of a cell has a member that holds its mean, these members compute the cell's weighted mean.
   Only the latest generation of the weights counts, and of that only the models that are not outdated.
 - **Down.** When a member holds the mean of the whole swarm, it sends it to one member of each subcell that lacks it.
+  Of two members that cannot reach each other, one adds nothing to the mean, and gets it last, from its contact.
 - **End.** When all members hold that mean, each applies it and leaves.
 
 Members with equal models send nothing. Members with the same reference send their differences from it in eight bits.
@@ -39,6 +40,7 @@ from ray_gossip.swarm.protocol.members import (
     MembershipView,
     PartialMean,
     ReferenceVersion,
+    split_by_links,
 )
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, FinalProposal, Message
@@ -93,6 +95,22 @@ class FinalOutcome(NamedTuple):
 
 def next_step(own: Member, members: Cell) -> Step | None:
     """Returns the all-reduce in which `own` takes part now, if any."""
+    linked, contacts = split_by_links(members)
+    if own.peer_id not in contacts and (step := _next_step_in_tree(own, linked)):
+        return step
+
+    # A contact serves one member at a time, since these may not reach each other either.
+    holder = _find_mean_holder(linked) if contacts else None
+    contact = contacts.get(own.peer_id, own)
+    if holder is None or contact is None:
+        return None
+    served = [each for each in members if contacts.get(each.peer_id) == contact]
+    lacking = [each for each in served if each.mean not in (None, holder.mean)]
+    step = _plan_step_down(holder, [contact], [lacking[:1]])
+    return step if step is not None and own in step.members else None
+
+
+def _next_step_in_tree(own: Member, members: Cell) -> Step | None:
     holder = _find_mean_holder(members)
     while len(members) > 1:
         level, cells = split_cell(members, arity=ARITY)
@@ -319,7 +337,9 @@ class FinalAverage:
                 self._worths[member.peer_index] = member.mean.best
             self._is_overdue |= member.is_overdue
         members = [each for each in view.present if each.layout == own.layout and (each.mean or not self._is_overdue)]
-        if _find_mean_holder(members) and all(member.mean == own.mean for member in members):
+        linked, contacts = split_by_links(members)
+        awaited = [each for each in members if contacts.get(each.peer_id, each) is not None]
+        if _find_mean_holder(linked) and all(member.mean == own.mean for member in awaited):
             self._finish()
             return
         # A member leaves with a mean only after it has seen that all hold it. This peer may have missed some of that.

@@ -12,7 +12,8 @@ A model is the result of its *history*, the means that it has received. Only pee
 
 A group consists of the previous one and of the peers that have *called* since. So a dead peer costs one wait, and a
 new one is awaited only when its first gradient is ready. Each group also calls the members outside it, which is how
-the two sides of a partition find each other again. A side below `GossipConfig.quorum` only calls.
+the two sides of a partition find each other again. A side below `GossipConfig.quorum` only calls. So does an *unlinked*
+member, which cannot reach another: it follows the group by downloading each mean.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class GradientRounds(Rounds):
         self._round.stages, self._round.stands = [[self._membership.own]], False
         self._attempt += 1
         self._due_at = math.inf
-        if self._find_members_ahead() or self._lacks_quorum(self._round):
+        if self._find_members_ahead() or self._may_only_call(self._round):
             self._call_at = -math.inf
         else:
             self._begin_forming(self._round)
@@ -180,7 +181,7 @@ class GradientRounds(Rounds):
         if formation is None and self._find_members_ahead():
             self._choose_donors()
             return self._call_at
-        if formation is None and self._lacks_quorum(round):
+        if formation is None and self._may_only_call(round):
             return self._call_at
         if formation is not None and not self._is_overtaken(formation):
             if self._membership.view.has_download:
@@ -226,7 +227,7 @@ class GradientRounds(Rounds):
 
     def _is_scheduled(self, member: Member, round: Round) -> bool:
         peer_id = member.peer_id
-        if peer_id in self._left_out:
+        if peer_id in self._left_out or peer_id in self._membership.view.unlinked:
             return False
         if peer_id in self._previous_group or peer_id in self._scheduled_ids or not self._previous_group:
             return True
@@ -238,6 +239,13 @@ class GradientRounds(Rounds):
     def _min_size(self) -> int:
         """The quorum, less the members that have finished. They will not train on elsewhere."""
         return self._gossip.quorum - sum(member.is_done for member in self._membership.view.members)
+
+    @property
+    def _is_unlinked(self) -> bool:
+        return self._membership.own.peer_id in self._membership.view.unlinked
+
+    def _may_only_call(self, round: Round) -> bool:
+        return self._is_unlinked or self._lacks_quorum(round)
 
     def _lacks_quorum(self, round: Round) -> bool:
         if self._gossip.quorum == 1:
@@ -254,7 +262,7 @@ class GradientRounds(Rounds):
 
     def _is_overtaken(self, formation: GroupFormation) -> bool:
         """Returns whether an attempt that still forms must make way for the next."""
-        if self._find_members_ahead() or self._membership.clock() > self._due_at + _SUSPENDED_S:
+        if self._find_members_ahead() or self._is_unlinked or self._membership.clock() > self._due_at + _SUSPENDED_S:
             return True
         assert self._round is not None
         for sender, proposal in self._current_proposals().items():
@@ -315,7 +323,9 @@ class GradientRounds(Rounds):
         found = []
         for peer_id, history in self._histories.items():
             member = self._membership.record_of(peer_id) if history > self.history else None
-            if member is not None and (member.is_training or self._may_hold_mean(peer_id)):
+            if member is None or not member.is_linked_to(self._membership.own):
+                continue
+            if member.is_training or self._may_hold_mean(peer_id):
                 found.append(peer_id)
         return found
 
@@ -332,6 +342,8 @@ class GradientRounds(Rounds):
         if holders := tuple(filter(self._may_hold_mean, ahead)):
             self._asked_for_mean.update(holders)
             self.donors = Donors(holders, may_hold_mean=True)
+        elif self._is_unlinked:  # the group would pause for each download of its model
+            return
         elif waiting_id:
             alike = [
                 each for each in ahead if each != waiting_id and self._histories[each] == self._histories[waiting_id]

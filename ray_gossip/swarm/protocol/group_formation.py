@@ -120,6 +120,7 @@ class GroupFormation:
         self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
         self._pinged_at = -math.inf  # during the all-reduce
         self._absent = dict(absent or {})
+        membership.groupmates.update(self._groupmates, self._absent)
         self._has_changed = not stands  # since this peer last sent its proposal
         self._is_in_header = stands  # this peer's proposal has gone out only in a header, not in packets
         self.stands = stands  # stays true while only the expected headers arrive
@@ -338,7 +339,9 @@ class GroupFormation:
         if is_new:
             self._pinged_at = now
         for peer_id in filter(self.includes, peer_ids):
-            if is_new:
+            if not membership.view.unlinked.isdisjoint((peer_id, self._own.peer_id)):
+                membership.disconnects.append(peer_id)
+            elif is_new:
                 membership.ping(peer_id)
             elif self._is_too_silent(peer_id, min(stalled_s, now - self._pinged_at + FIRST_REPEAT_S)):
                 membership.record_silence(peer_id)
@@ -388,6 +391,8 @@ class GroupFormation:
                 self._remove(peer_id, Cause(Code.SILENT))
             elif self._is_too_silent(peer_id, now - self._asked_at.get(peer_id, now)):
                 self._remove_silent_member(peer_id)
+            elif peer_id in self._membership.view.unlinked:
+                self._remove(peer_id, Cause(Code.UNREACHABLE))
             elif record.is_sitting_out:
                 self._remove(peer_id, Cause(Code.CATCHING_UP))
             elif not record.is_training:

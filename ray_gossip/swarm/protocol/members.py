@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Annotated, Literal, NamedTuple
@@ -14,6 +15,7 @@ from ray_gossip.mixing.worth import NO_MAX_LAG, Worth
 
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MAX_ADDRESSES = 16  # of one peer
+MAX_BROKEN_LINKS = 16  # that one peer reports
 MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
 FIRST_STEP_S = 30.0  # by which the first steps of peers may differ, because they compile and capture
 # Peers average only within a *generation* of the weights. From 1 on, the loop numbers them: `start_generation`.
@@ -108,6 +110,7 @@ class Member(NamedTuple):
     max_silence_s: Annotated[float, Field(ge=0)] = 0.0  # before it counts as dead, if that is longer than usual
     process: _Text = ""  # with gradients, equal for all models of its script. With `engine=hivemind`, its id there
     speed: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # samples per second of computing; 0: not known
+    broken_links: Annotated[tuple[PeerId, ...], Field(max_length=MAX_BROKEN_LINKS)] = ()  # they answer only via others
 
     @property
     def name(self) -> str:
@@ -131,8 +134,41 @@ class Member(NamedTuple):
     def is_training(self) -> bool:
         return self.status == "alive" and not self.is_done
 
+    def is_linked_to(self, other: Member) -> bool:
+        return other.peer_id not in self.broken_links and self.peer_id not in other.broken_links
+
 
 member_order = operator.attrgetter("peer_index", "peer_id")  # the key by which all peers sort the members
+
+
+def split_by_links(members: Sequence[Member]) -> tuple[Sequence[Member], dict[str, Member | None]]:
+    """Chooses one end of each broken link to sit out. Peers with the same records choose the same.
+
+    Returns:
+        The members that all reach each other. For each of the *unlinked* ones, by peer id, the first of those that it
+        reaches, which is its *contact*.
+    """
+    reports = [(member.peer_id, other_id) for member in members for other_id in member.broken_links]
+    if not reports:
+        return members, {}
+
+    linked = {member.peer_id: member for member in members}
+    links = {frozenset(report) for report in reports}
+    while links := {link for link in links if link <= linked.keys()}:
+        counts = Counter(peer_id for link in links for peer_id in link)
+        most = max(counts.values())
+        candidates = [member for member in reversed(linked.values()) if counts[member.peer_id] == most]
+        del linked[min(candidates, key=_rank_at_end).peer_id]
+
+    unlinked = [member for member in members if member.peer_id not in linked]
+    contacts = {member.peer_id: next(filter(member.is_linked_to, linked.values()), None) for member in unlinked}
+    return tuple(linked.values()), contacts
+
+
+def _rank_at_end(member: Member) -> tuple[bool, int, int]:
+    """The final average must not lose the better model of a pair. Members that still train are equal."""
+    mean = member.mean
+    return (True, 0, 0) if mean is None else (False, mean.generation, mean.best.worth.trained_ms)
 
 
 @dataclass(frozen=True)
@@ -148,8 +184,13 @@ class MembershipView:
 
     @cached_property
     def training(self) -> tuple[Member, ...]:
-        """The members that have neither left nor finished their local steps."""
-        return tuple(member for member in self.present if not member.is_done)
+        """The members that have neither left nor finished their local steps, without the unlinked ones."""
+        return tuple(member for member in self.present if not member.is_done and member.peer_id not in self.unlinked)
+
+    @cached_property
+    def unlinked(self) -> frozenset[str]:
+        """The peer ids of the members that sit out all rounds, because they cannot reach another one that trains."""
+        return frozenset(split_by_links([member for member in self.present if not member.is_done])[1])
 
     @cached_property
     def _training_by_index(self) -> dict[int, Member]:
@@ -165,7 +206,8 @@ class MembershipView:
         """
         if len(self.training) == len(self.members):
             return self.training
-        return tuple(member for member in self.members if member.is_training or 0 <= round <= member.last_round)
+        linked = [member for member in self.members if member.peer_id not in self.unlinked]
+        return tuple(member for member in linked if member.is_training or 0 <= round <= member.last_round)
 
     @cached_property
     def has_equal_steps(self) -> bool:

@@ -7,6 +7,7 @@ Every peer keeps the record of every member, and three mechanisms keep these tab
   way asks for the part that differs.
 - **Failure detection.** A member that owes an answer is pinged, directly and through others, and then declared dead. It
   refutes that with a higher version of its record. Rounds ask groupmates; without them, a peer pings its successor.
+  If a groupmate keeps answering only through others, the peer reports a *broken link* in its own record.
 
     alive ──silent for DEAD_S──► dead ──refutes──► alive ──leaves──► left
 
@@ -28,7 +29,15 @@ import zlib
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ray_gossip.swarm.protocol.members import Member, MembershipView, PartialMean, SwarmProgress, member_order
+from ray_gossip.swarm.protocol.members import (
+    MAX_BROKEN_LINKS,
+    Member,
+    MembershipView,
+    PartialMean,
+    SwarmProgress,
+    member_order,
+    split_by_links,
+)
 from ray_gossip.swarm.protocol.messages import (
     MAX_RECORDS,
     NUM_BUCKETS,
@@ -51,6 +60,7 @@ _TICK_S = 1.0
 _NUM_SEEDS = 3
 _INDIRECT_PINGS = 3  # members that ping a silent one for this peer, in case only the link between the two is broken
 _INDIRECT_AT_S = (4.0, 7.0)  # of silence
+_BROKEN_LINK_S = 3.0  # in which a member has answered only through others; that is about 8 s after the link broke
 _PING_DEAD_S = 5.0  # how often a peer may ping one dead member, which may be beyond a partition
 _PINGS_PER_DEAD = 4  # in that time, by the whole swarm
 _MAX_PARTITION_S = 24 * 3600.0
@@ -89,6 +99,7 @@ class Membership:
         self.local_step = 0  # at which this peer began its latest round
         self.local_steps: dict[str, int] = {}  # the same for other peers, as of their latest message
         self.announces_rounds = True  # unnecessary while all members are groupmates
+        self.groupmates = set[str]()  # of any round so far. A broken link to another member does no harm until the end
 
         # What the host must do.
         self.outbox: list[tuple[str, Packet]] = []
@@ -118,6 +129,7 @@ class Membership:
         self._heard_at: dict[str, float] = {}
         self._silent_s: dict[str, float] = {}  # members that owe an answer
         self._unreachable = set[str]()  # those of them to which a packet has failed at once
+        self._relayed_since: dict[str, float] = {}  # those of them that have answered through others
         self._exited = set[str]()  # members whose machines have refused a connection, so that their process has ended
         self._out_of_contact_at = -math.inf  # when this peer last woke, or lost a silent member that had not exited
         self._tick_at = self._pinged_dead_at = clock() + _TICK_S
@@ -321,9 +333,23 @@ class Membership:
             if recipient in self._records:
                 self.send(recipient, ping)
         elif ping.is_answer:
-            self._silent_s.pop(ping.target, None)
+            if ping.target in self._silent_s:  # a direct answer has ended the silence already
+                self._record_relayed_answer(ping.target)
         else:
             self.send(sender, Records((self.own,)) if self.own.left else ping._replace(is_answer=True))
+
+    def _record_relayed_answer(self, peer_id: str) -> None:
+        """Keeps a member alive that has answered through another. One that this peer needs stays silent."""
+        if peer_id not in self.groupmates and self.own.mean is None:
+            del self._silent_s[peer_id]
+            return
+
+        self._silent_s[peer_id] = _SILENT_S
+        since = self._relayed_since.setdefault(peer_id, self.clock())
+        if self.clock() >= since + _BROKEN_LINK_S and peer_id not in self.own.broken_links and not self.own.left:
+            others = [*filter(self.is_present, self.own.broken_links)]
+            if len(others) < MAX_BROKEN_LINKS:
+                self.update(broken_links=(*others, peer_id))
 
     def _send_differing_records(self, peer_id: str, buckets: bytes) -> None:
         theirs = _BUCKETS.unpack(buckets)
@@ -393,6 +419,9 @@ class Membership:
         self._unreachable.discard(peer_id)
         self._exited.discard(peer_id)
         self._silent_s.pop(peer_id, None)
+        self._relayed_since.pop(peer_id, None)
+        if peer_id in self.own.broken_links and not self.own.left:
+            self.update(broken_links=tuple(each for each in self.own.broken_links if each != peer_id))
 
     # ---- the table ------------------------------------------------------------------------------------------------
 
@@ -414,7 +443,9 @@ class Membership:
         has_tried_in_vain = self.silent_s(member.peer_id) >= DEAD_S / 2 and not self.has_exited(member.peer_id)
         if member.status == "dead" and has_tried_in_vain:
             self._out_of_contact_at = self.clock()
-        self._silent_s.pop(member.peer_id, None)
+        if member.status != "alive" or member.peer_id not in self._relayed_since:  # else the link is still in doubt
+            self._silent_s.pop(member.peer_id, None)
+            self._relayed_since.pop(member.peer_id, None)
         self._unreachable.discard(member.peer_id)
         self._gone_at.pop(member.peer_id, None)
         if source is not None:
@@ -435,6 +466,8 @@ class Membership:
 
     def _forget(self, peer_id: str) -> None:
         member = self._records.pop(peer_id)
+        self.groupmates.discard(peer_id)
+        self._relayed_since.pop(peer_id, None)
         self._unreachable.discard(peer_id)
         self._exited.discard(peer_id)
         self._replace_in_view(member, None)
@@ -487,8 +520,7 @@ class Membership:
 
     def _send_news(self) -> None:
         if self._neighbours is None:
-            members = sorted((*self.view.present, self.own), key=member_order) if self.own.left else self.view.present
-            self._neighbours = tree_neighbours(self.own, members, arity=_NEWS_ARITY) if self.has_joined else []
+            self._neighbours = self._find_neighbours() if self.has_joined else []
         self._announced_round = self.progress.latest_round
         self._news_sent_at = self.clock()
         for neighbour in self._neighbours:
@@ -501,6 +533,17 @@ class Membership:
         self._previous_neighbour_ids = {neighbour.peer_id for neighbour in self._neighbours}
         self._news = {}
 
+    def _find_neighbours(self) -> list[Member]:
+        """Returns those in the tree. It avoids broken links, because an unlinked member is a leaf of its contact."""
+        own = self.own
+        members = sorted((*self.view.present, own), key=member_order) if own.left else self.view.present
+        linked, contacts = split_by_links(members)
+        if own.peer_id in contacts:
+            contact = contacts[own.peer_id]
+            return [] if contact is None else [contact]
+        leaves = [self._records[peer_id] for peer_id, contact in contacts.items() if contact == own]
+        return tree_neighbours(own, linked, arity=_NEWS_ARITY) + leaves
+
     def _repair(self) -> None:
         """Syncs with a member whose digest this peer has not had recently. The others were only ahead or behind."""
         since = self._differs_since - MAX_NEWS_DELAY_S
@@ -511,6 +554,8 @@ class Membership:
         self._differs_since = math.inf
 
     def _detect_failures(self) -> None:
+        for peer_id in self.own.broken_links:  # only a direct answer shows that the link is back
+            self.expect_answer(peer_id)
         for peer_id, silent_s in list(self._silent_s.items()):
             self._silent_s[peer_id] = silent_s + _TICK_S
             is_awaited = silent_s < self._records[peer_id].max_silence_s and peer_id not in self._exited
@@ -538,7 +583,8 @@ class Membership:
             if offset == min(num_wanted, _MAX_SUCCESSORS):
                 return
             member = present[(position + offset) % len(present)]
-            is_watched = has_rounds and not (member.is_done or member.is_sitting_out)
+            is_absent = member.is_done or member.is_sitting_out or member.peer_id in self.view.unlinked
+            is_watched = has_rounds and not is_absent
             if member.peer_id in self._silent_s:
                 num_wanted += 2 * (self._silent_s[member.peer_id] > _TICK_S)
             elif now - self._heard_at.get(member.peer_id, -math.inf) >= PING_S and not is_watched:

@@ -413,7 +413,8 @@ class Rounds:
         own, training = self._membership.own, self._membership.view.training
         if self._slots is None or self._slots[0] is not training or round >= self._slots[1]:
             known = self._membership.view.training_in_round(round)
-            members = [member for member in known if member.from_round <= round] if own.is_training else [own]
+            takes_part = own.is_training and own.peer_id not in self._membership.view.unlinked
+            members = [member for member in known if member.from_round <= round] if takes_part else [own]
             slots, num_claimed = self._assign_slots(members)
             changes = [change for member in known for change in (member.from_round, member.last_round + 1)]
             next_change = min((change for change in changes if change > round), default=2**63)

@@ -138,13 +138,14 @@ def test_single_peer_finishes_alone():
     assert named(peer.outcome.causes) == [(Code.NO_OTHERS, None)]
 
 
-def test_peers_that_cannot_reach_each_other_give_up_and_the_others_agree():
-    simulation, peers = start(5, steps=1000)
-    simulation.broken_links = {frozenset((1, 2))}
-    finish(simulation, peers, within_s=120.0)
-    averaged = [peer for peer in peers if peer.outcome.outcome == "averaged"]
-    assert {0, 3, 4} <= {peer.index for peer in averaged} != {0, 1, 2, 3, 4}
-    assert len({peer.model for peer in averaged}) == 1
+@pytest.mark.parametrize(("num_peers", "pair"), [(3, (0, 1)), (5, (1, 2)), (17, (0, 16))])
+def test_one_of_two_peers_that_cannot_reach_each_other_only_gets_the_mean(num_peers, pair):
+    simulation, peers = start(num_peers, steps=1000)
+    simulation.broken_links = {frozenset(pair)}
+    finish(simulation, peers, within_s=30.0)
+    assert {peer.outcome.outcome for peer in peers} == {"averaged"}
+    assert {peer.model for peer in peers} == {peers[0].model}
+    assert peers[0].model.sources == {*range(num_peers)} - {pair[1]}
 
 
 @pytest.mark.thorough

@@ -108,9 +108,14 @@ def test_no_peer_is_declared_dead_after_whole_swarm_is_suspended():
 
 
 def test_no_peer_is_declared_dead_when_single_link_breaks():
-    simulation, _ = start(6)
+    simulation, peers = start(6)
     simulation.broken_links = {frozenset((1, 2))}
-    assert not simulation.run(60.0, until=lambda: not simulation.has_equal_views())
+    assert not simulation.run(60.0, until=lambda: any(len(present(peer)) < 6 for peer in peers))
+    assert {peer.membership.view.unlinked for peer in peers} == {frozenset({peers[2].peer_id})}
+
+    simulation.broken_links = set()
+    simulation.run(3.0)
+    assert not any(peer.membership.view.unlinked for peer in peers)
 
 
 def test_isolated_peer_detects_isolation_and_removes_no_live_members():
