@@ -312,7 +312,7 @@ class NetworkServer(Commands):
         sample = sorted(others, key=lambda member: (-member.generation, member not in groupmates))[:_NUM_DONORS]
         for member in sample:
             membership.local_steps.pop(member.peer_id, None)
-            membership.ping(member.peer_id)
+            membership.sync_with(member.peer_id)  # a ping would be dropped while an earlier call is under way
         steps = membership.local_steps
         await self._messenger.wait_for(lambda: all(each.peer_id in steps for each in sample), within_s=_TICK_S)
 
