@@ -49,6 +49,7 @@ class ScriptedHost:
         self.is_leaving = self.has_listened = False
         mates = [Member(name, index, max_pause_s=600.0) for index, name in enumerate("BC", start=1)]
         self.view = MembershipView(tuple(mates))
+        self.is_unlinked = False
 
         # What they read:
         self.now = 0.0
