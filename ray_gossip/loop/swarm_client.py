@@ -204,6 +204,9 @@ class SwarmClient:
         self.network.restart_if_dead_or_hung()
         if self.pacer is not None and self.work.hands_out_samples:
             self.pacer.equal_steps.wait_for_work()
+            if self.network.is_unlinked:
+                self.pacer.lag.record_unlinked()
+                self._follow_model()
         self.engine.snapshot.serve_model_requests(local_step)
         self._forward_notices()
         self._save_and_stop_if_asked(local_step)

@@ -161,6 +161,10 @@ class LagTracker:
             self._taken_share = 0.0
             self.is_downloaded = self._was_left_out = False
 
+    def record_unlinked(self) -> None:
+        """Records that this peer takes no further step for as long as the others train, so they will outdate it."""
+        self.time.drop(present=self._view.find_training)
+
     # ---- rounds -----------------------------------------------------------------------------------------------------
 
     def end_lap(self, local_step: int, *, compute_s: float) -> None:
@@ -241,6 +245,9 @@ class LagTracker:
             return
         gone = {member.peer_index for member in self._view.training if not view.find_training(member.peer_index)}
         self.time.record_loss(gone)
+        self.time.record_arrivals(
+            each.peer_index for each in view.training if not self._view.find_training(each.peer_index)
+        )
         if gone - {member.peer_index for member in view.members}:  # the others have finished
             self._parted_at_ms = self._trained_ms
         self._view = view
@@ -261,7 +268,7 @@ class LagTracker:
         agreed, worth = result.plan.format, result.plan.worth
         min_share = 0.0 if agreed.is_striped else _MIN_SHARE
         if result.is_behind:
-            self.time.drop(present=self._view.find_training)
+            self.time.drop(present=self._view.find_training, winners=result.group if result.num_axes == 1 else ())
             self._taken_share += max(min_share, agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS))
             if round(self._taken_share, 9) < 1:
                 return

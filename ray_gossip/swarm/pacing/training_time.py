@@ -49,6 +49,7 @@ class TrainingTime:
         self._shared_ms = deque([0], maxlen=_ROUNDS_TO_REUNITE)  # until each of its latest means
         self._shared_ms_by_lost_member: dict[int, int] = {}  # the latest when it lost the peer with this index
         self._shared_ms_by_groupmate: dict[int, int] = {}  # the same at its latest mean with that peer
+        self._met_ms: dict[int, int] = {}  # the same for every member, or else at its arrival
         self._num_rounds_since_return = Counter[int]()
         self._unreported_ms = self._reported_ms = 0
 
@@ -115,6 +116,9 @@ class TrainingTime:
         """Adds the training that only the checkpoint of this peer holds."""
         self._total_ms += unshared_ms
 
+    def record_arrivals(self, peer_indices: Iterable[int]) -> None:
+        self._met_ms |= dict.fromkeys(peer_indices, self._total_ms)
+
     def record_loss(self, peer_indices: Iterable[int]) -> None:
         """Records that these members get none of this peer's training from now on."""
         for index in peer_indices:
@@ -122,7 +126,7 @@ class TrainingTime:
             del self._num_rounds_since_return[index]
 
     def record_mean(
-        self, group: Iterable[int], *, share: float = 1.0, is_complete: bool, present: Callable[[int], object]
+        self, group: Collection[int], *, share: float = 1.0, is_complete: bool, present: Callable[[int], object]
     ) -> None:
         """Records that the training up to the latest lap has gone into a mean.
 
@@ -133,6 +137,7 @@ class TrainingTime:
         """
         self._shared_ms.append(self._total_ms)
         self._shared_ms_by_groupmate |= dict.fromkeys(group, self._total_ms)
+        self._met_ms |= dict.fromkeys(group, self._total_ms)
         self.paused_s = 0.0
 
         self._fragments.append((self._total_ms, share))
@@ -154,20 +159,27 @@ class TrainingTime:
         self._shared_ms = deque([self._total_ms], maxlen=_ROUNDS_TO_REUNITE)
         self._shared_ms_by_lost_member.clear()
         self._shared_ms_by_groupmate.clear()
+        self._met_ms = dict.fromkeys(self._met_ms, self._total_ms)
         self._fragments.clear()
         self._covered_ms = self._total_ms
 
-    def record_lost_training(self, *, present: Callable[[int], object]) -> None:
-        """Records that this peer's model is replaced by that of the present members."""
+    def record_lost_training(self, *, present: Callable[[int], object], winners: Iterable[int] = ()) -> None:
+        """Records that this peer's model is replaced by that of the present members.
+
+        Args:
+            winners: it may be the model of any of these, which may have got this peer's training only from itself.
+        """
+        shared_ms = self._total_ms - self.unshared_ms(present=present)
+        shared_ms = min([shared_ms, *(self._met_ms.get(index, shared_ms) for index in winners)])
         partly_shared_ms = self._shared_ms[-1] - self._covered_ms
-        from_ms = self._total_ms - self.unshared_ms(present=present) - partly_shared_ms
+        from_ms = shared_ms - partly_shared_ms
         self._dropped_from_ms = from_ms if self._dropped_from_ms is None else min(from_ms, self._dropped_from_ms)
         self.record_replaced_weights()
 
-    def drop(self, *, present: Callable[[int], object]) -> None:
+    def drop(self, *, present: Callable[[int], object], winners: Iterable[int] = ()) -> None:
         """Records that this peer takes the model of the present members, which lacks its training since they parted."""
         self._unreported_ms += self.unshared_ms(present=present)
-        self.record_lost_training(present=present)
+        self.record_lost_training(present=present, winners=winners)
 
         # A very slow peer drops each of its steps, and so does one that still takes the mean.
         if not self._reported_ms or self._unreported_ms >= max(_MIN_FURTHER_MS, _MIN_FURTHER_SHARE * self._reported_ms):

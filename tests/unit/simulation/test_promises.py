@@ -51,3 +51,10 @@ def test_long_first_step_and_last_evaluation_drop_nothing(mode, pause_s):
 
     assert not run.swarm.notices("missed_rounds")
     assert find_leaders(run)[0].model.samples.min() > 0.05
+
+
+@pytest.mark.slow
+@simulated
+def test_training_is_repeated_if_a_broken_link_has_split_the_group():
+    events = strike("NaN", 2, at_s=20.59), Event("broken link", "one", "download", 22.04, 25.0, (1,))
+    run_without_violation(*events, steps_s=(0.462, 0.123, 1.233), speeds=10, latency="far")
