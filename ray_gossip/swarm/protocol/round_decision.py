@@ -54,6 +54,8 @@ def decide_round(
     obstacle: Causes | None = None
     if catching_up and len(group.members) < min_size:
         obstacle = ()
+    elif _count_one_answer_behind(formed, group) >= 2:
+        obstacle = ()  # after a split round. The next one waits for them, and a further answer would prolong that
     elif agreed.is_lasting and formed.num_back_soon >= 2:
         obstacle = absent  # they may have met too, and two means would fork the reference
     elif not (has_one_reference or catching_up) and agreed.is_lasting and count_back_soon(absent):
@@ -93,6 +95,13 @@ def _keep_holders(group: Group) -> Group:
     if len(supporters(best)) < 2 or is_building:  # a new reference averages while it travels
         return group
     return group.keep_only([each for each, plan in group.plans.items() if plan.reference_id == best.reference_id])
+
+
+def _count_one_answer_behind(formed: Group, holders: Group) -> int:
+    if holders is formed:
+        return 0
+    previous_ids = {plan.recovery.previous_id for plan in holders.plans.values()} - {NO_REFERENCE}
+    return sum(plan.reference_id in previous_ids for each, plan in formed.plans.items() if each not in holders.plans)
 
 
 def _find_outdated(plans: Mapping[str, RoundPlan]) -> list[str]:

@@ -107,3 +107,9 @@ def test_group_takes_the_bit_budget_of_its_slowest_link():
 def test_lasting_group_does_not_average_without_two_live_members(kind, num_back_soon, averages):
     group = Group(bytes(GROUP_ID_BYTES), tuple("AB"), dict.fromkeys("AB", plan(1, kind=kind)), num_back_soon)
     assert (decide_round(group, can_hold=lambda format: True).obstacle is None) == averages
+
+
+@pytest.mark.parametrize(("others", "averages"), [([2], True), ([2, 2], False), ([3, 3], True)])
+def test_group_does_not_average_while_two_members_lack_only_its_latest_answer(others, averages):
+    decision = decide([plan(1, previous_id=2)] * 3 + [*map(plan, others)])
+    assert ({*decision.group.members}, decision.obstacle is None) == ({*"ABC"}, averages)
