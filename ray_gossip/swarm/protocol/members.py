@@ -111,6 +111,7 @@ class Member(NamedTuple):
     process: _Text = ""  # with gradients, equal for all models of its script. With `engine=hivemind`, its id there
     speed: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # samples per second of computing; 0: not known
     broken_links: Annotated[tuple[PeerId, ...], Field(max_length=MAX_BROKEN_LINKS)] = ()  # they answer only via others
+    was_left_out: bool = False  # of its group, when it found the first of these
 
     @property
     def name(self) -> str:
@@ -166,9 +167,10 @@ def split_by_links(members: Sequence[Member]) -> tuple[Sequence[Member], dict[st
 
 
 def _rank_at_end(member: Member) -> tuple[bool, int, int]:
-    """The final average must not lose the better model of a pair. Members that still train are equal."""
+    """The better model of a pair stays. In training, that is the one with which the group has gone on."""
     mean = member.mean
-    return (True, 0, 0) if mean is None else (False, mean.generation, mean.best.worth.trained_ms)
+    was_left_out = member.was_left_out and bool(member.broken_links)
+    return (True, -was_left_out, 0) if mean is None else (False, mean.generation, mean.best.worth.trained_ms)
 
 
 @dataclass(frozen=True)

@@ -99,6 +99,7 @@ class Membership:
         self.local_step = 0  # at which this peer began its latest round
         self.local_steps: dict[str, int] = {}  # the same for other peers, as of their latest message
         self.announces_rounds = True  # unnecessary while all members are groupmates
+        self.is_left_out = False  # its latest round has found no group
         self.groupmates = set[str]()  # of any round so far. A broken link to another member does no harm until the end
 
         # What the host must do.
@@ -349,7 +350,8 @@ class Membership:
         if self.clock() >= since + _BROKEN_LINK_S and peer_id not in self.own.broken_links and not self.own.left:
             others = [*filter(self.is_present, self.own.broken_links)]
             if len(others) < MAX_BROKEN_LINKS:
-                self.update(broken_links=(*others, peer_id))
+                was_left_out = self.own.was_left_out if others else self.is_left_out
+                self.update(broken_links=(*others, peer_id), was_left_out=was_left_out)
 
     def _send_differing_records(self, peer_id: str, buckets: bytes) -> None:
         theirs = _BUCKETS.unpack(buckets)

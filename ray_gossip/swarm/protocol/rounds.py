@@ -277,6 +277,8 @@ class Rounds:
         if round is None or formation is None or round.aborted is not None:
             return math.inf
         next_at = formation.advance()
+        if formation.has_ended:
+            self._membership.is_left_out = formation.group is None
         if formation.has_ended and formation.group is None:
             round.aborted = RoundAborted("alone", *self._causes_of_no_group(round, formation))
         return next_at

@@ -55,15 +55,18 @@ def test_one_of_a_pair_sits_out_until_its_link_is_back(average):
     break_link(training, 0, 2, for_s=20)
     training.run(19)
 
-    for index in (0, 1, 3):
-        assert {report.group for report in training.trainers[index].reports_since(training.now_s - 5)} == {(0, 1, 3)}
+    group = training.trainers[1].reports[-1].group
+    (unlinked,) = {0, 2} - {*group}
+    assert {1, 3} < {*group}
+    for index in group:
+        assert {report.group for report in training.trainers[index].reports_since(training.now_s - 5)} == {group}
     assert {line.text.split(",")[0] for line in training.notices("unreachable_peer")} == {
         "peer-00 and peer-02 cannot reach each other"
     }
 
     training.run(25)
     assert all(each.reports[-1].group == (0, 1, 2, 3) for each in training.trainers)
-    assert {line.machine for line in training.notices("missed_rounds")} <= {2}
+    assert {line.machine for line in training.notices("missed_rounds")} <= {unlinked}
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,8 @@ def test_no_peer_is_declared_dead_when_single_link_breaks():
     simulation, peers = start(6)
     simulation.broken_links = {frozenset((1, 2))}
     assert not simulation.run(60.0, until=lambda: any(len(present(peer)) < 6 for peer in peers))
-    assert {peer.membership.view.unlinked for peer in peers} == {frozenset({peers[2].peer_id})}
+    (unlinked,) = {peer.membership.view.unlinked for peer in peers}
+    assert unlinked in ({peers[1].peer_id}, {peers[2].peer_id})
 
     simulation.broken_links = set()
     simulation.run(3.0)
