@@ -126,7 +126,7 @@ class FinalResult:
     outcome: Outcome
     causes: Causes
     agreed: bool  # all present peers now hold the same parameters
-    is_early: bool = False  # other peers go on with the run
+    is_early: bool = False  # the peer has left while others go on with the run
     vanished_peers: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
     outdated_peers: Mapping[int, int] = field(default_factory=dict)  # left out, with the steps that each missed
     bytes_sent: int

@@ -139,7 +139,7 @@ class TestStoredTrials:
         outcomes = [build_outcome(a_trial(point), []) for point in sweep.sample_points()[0]]
         for number, outcome in enumerate(outcomes):
             outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
-        assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys()
+        assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys() - {"seed"}
         assert "effects.png" in plots.draw_plots(sweep, rank_conditions(sweep, outcomes))
 
     def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
