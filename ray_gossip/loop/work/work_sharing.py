@@ -236,11 +236,7 @@ class WorkSharing:
                     return self._take_without_asking(ledger, ledger.left_until, min(stop, ledger.window_end))
                 on_wait()
                 self._wait(_POLL_S)
-            if self.clock() > max(waiting_since, ledger.changed_at) + _GIVE_UP_S:
-                raise SwarmError(
-                    f"{stop - self.num_done(ledger, stop):,} of {stop:,} samples are not trained on, and for "
-                    f"{_GIVE_UP_S:g} s no peer has trained on them or handed them over: resume the run"
-                )
+            self._check_swarm_advances(ledger, stop, waiting_since)
         return piece
 
     def wait_while_unlinked(self, ledger: Ledger, stop: int, *, on_wait: Callable[[], None]) -> bool:
@@ -248,14 +244,21 @@ class WorkSharing:
 
         Returns:
             Whether this peer may take work. Otherwise the others have done all of it before `stop`.
+
+        Raises:
+            SwarmError: the swarm stands still with work left.
         """
-        if self._own.peer_id in self._current_view().unlinked:
-            self.release(ledger)
+        if self._own.peer_id not in self._current_view().unlinked:
+            return True
+
+        self.release(ledger)
+        waiting_since = self.clock()
         while self._own.peer_id in self._current_view().unlinked:
             if self._is_wait_over(ledger, stop, only_for_own=False):
                 return False
             on_wait()
             self._wait(TICK_S)
+            self._check_swarm_advances(ledger, stop, waiting_since)
         return True
 
     def wait_for_swarm_position(self, on_wait: Callable[[], None]) -> None:
@@ -579,6 +582,13 @@ class WorkSharing:
             if only_for_own:
                 remaining = select_blocks(remaining, self._owners.own_pattern & self._owners.frozen_pattern)
             return not remaining
+
+    def _check_swarm_advances(self, ledger: Ledger, stop: int, waiting_since: float) -> None:
+        if self.clock() > max(waiting_since, ledger.changed_at) + _GIVE_UP_S:
+            raise SwarmError(
+                f"{stop - self.num_done(ledger, stop):,} of {stop:,} samples are not trained on, and for "
+                f"{_GIVE_UP_S:g} s no peer has trained on them or handed them over: resume the run"
+            )
 
     def _check_can_sample(self, ledger: Ledger) -> None:
         if self._has_stopped:
