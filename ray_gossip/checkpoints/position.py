@@ -188,7 +188,9 @@ class Position:
 
 _SavedSet = tuple[Count, str]
 _Parts = list[tuple[Count, Count]]
-_SAVED = TypeAdapter(tuple[EpochLayout, Count, _SavedSet, _Parts, _SavedSet, _Parts, _Parts])
+_Saved = tuple[EpochLayout, Count, _SavedSet, _Parts, _SavedSet, _Parts, _Parts]
+_SavedWithUnshared = tuple[EpochLayout, Count, _SavedSet, _Parts, _SavedSet, _Parts, _Parts, _SavedSet]
+_SAVED: TypeAdapter[Any] = TypeAdapter(_Saved | _SavedWithUnshared)
 
 
 @dataclass
@@ -199,19 +201,22 @@ class SavedPosition:
         swarm: all that the peer knows to be done.
         own_blocks, own_parts: what it has done itself lately.
         remainders: by block, a sample from which it has not trained, although other peers may hold the block as done.
+        unshared: own blocks whose training no round has carried, so that it is lost if this peer's model is dropped.
     """
 
     swarm: Position
     own_blocks: BlockSet = field(default_factory=BlockSet)
     own_parts: dict[int, int] = field(default_factory=dict)
     remainders: dict[int, int] = field(default_factory=dict)
+    unshared: BlockSet = field(default_factory=BlockSet)
 
     def to_state_dict(self) -> dict[str, Any]:
         """Returns one string under one key, because `torch.distributed.checkpoint` loads only keys that exist."""
         swarm = self.swarm
         of_swarm = [swarm.layout, swarm.first, _pack(swarm.done), [*swarm.reached.items()]]
         own = [_pack(self.own_blocks), [*self.own_parts.items()], [*self.remainders.items()]]
-        return {"position": json.dumps(of_swarm + own)}
+        unshared = [_pack(self.unshared)] if self.unshared else []
+        return {"position": json.dumps([*of_swarm, *own, *unshared])}
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any]) -> SavedPosition | None:
@@ -221,8 +226,10 @@ class SavedPosition:
                 return _from_format_3(state)
             if (text := state["position" if "position" in state else "offsets"]) == "":  # the latter of a sampler
                 return None
-            layout, first, done, reached, own_blocks, own_parts, remainders = _SAVED.validate_json(text)
+            layout, first, done, reached, own_blocks, own_parts, remainders, *unshared = _SAVED.validate_json(text)
             saved = cls(Position(layout), _unpack(*own_blocks, first), dict(own_parts), dict(remainders))
+            if unshared:
+                saved.unshared = _unpack(*unshared[0], first=first)
             for block, sample in [*reached, *own_parts, *remainders]:
                 if layout.block_of(sample) != block or abs(block - first) > _MAX_SAVED_BLOCKS:
                     raise ValueError(f"sample {sample} in block {block}")
@@ -254,14 +261,16 @@ def merge_positions(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     partial = {block for view in views for block in view.reached}
     merged = Position(earliest.layout)
     merged.add(earliest.first, common, [(block, min(view.next_sample(block) for view in views)) for block in partial])
+    unshared = BlockSet()  # of all peers, because any of them may get the model that is dropped
     for saved in found:
         if saved.swarm.first - earliest.first < _MAX_SAVED_BLOCKS // 2:
             merged.add(0, saved.own_blocks, saved.own_parts.items())
+            unshared |= saved.unshared
     for saved in found:
         for block, sample in saved.remainders.items():
             if merged.next_sample(block) > sample:
                 merged.reopen(block, sample)
-    return SavedPosition(merged).to_state_dict()
+    return SavedPosition(merged, unshared=unshared).to_state_dict()
 
 
 def merge_positions_by_loader(of_peers: Iterable[Sequence[Mapping[str, Any]]]) -> tuple[dict[str, Any], ...]:

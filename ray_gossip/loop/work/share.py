@@ -197,6 +197,7 @@ class Share:
         if self._ledger is not None and self.layout != layout:
             raise UserError("the saved position comes too late: load it before the first batch")
         self._ledger = self.sharing.load_position(self._number, saved.swarm, is_current=is_current)
+        self.sharing.record_training(self._ledger, saved.unshared)
         for block, sample in saved.remainders.items():
             if all(piece.block != block for piece in self._remainders):
                 self._remainders.append(Piece(block, sample, layout.block_start(block + 1)))

@@ -178,8 +178,9 @@ class WorkSharing:
         """Returns a copy of the position, with these blocks done up to a sample."""
         with self._lock:
             saved = Ledger(ledger.number, copy.deepcopy(ledger.position), ledger.own_blocks, ledger.own_parts)
+            unshared = self._unshared_blocks(ledger)
         saved.add_own(also_done)
-        return SavedPosition(saved.position, saved.own_blocks, saved.own_parts)
+        return SavedPosition(saved.position, saved.own_blocks, saved.own_parts, unshared=unshared)
 
     def num_done(self, ledger: Ledger, stop: int) -> int:
         """Returns how many samples before `stop` are known to be done."""
@@ -476,6 +477,12 @@ class WorkSharing:
 
     # Lost training
 
+    def _unshared_blocks(self, ledger: Ledger) -> BlockSet:
+        if self._held is None:
+            return BlockSet()
+        blocks = ledger.trained.since(self._held.unshared_from_ms)
+        return blocks.without_below(ledger.position.first - MAX_AGE) & ledger.returnable
+
     def _find_orphaned_blocks(self, ledger: Ledger) -> None:
         """Collects the unshared blocks of peers that are gone, or whose model is too old for the final average soon."""
         finished = {member.peer_id for member in self._current_view().present if member.is_done}
@@ -648,7 +655,6 @@ class WorkSharing:
         lent = window & loan.blocks if loan is not None and self.clock() < loan.expires_at else BlockSet()
         reached = self._sample([*position.reached.items()])
         reached.sort(key=lambda part: not (part[0] in ledger.own_parts or lent.has(part[0])))
-        unshared = BlockSet() if self._held is None else ledger.trained.since(self._held.unshared_from_ms)
 
         note = Note(
             number=ledger.number,
@@ -667,7 +673,7 @@ class WorkSharing:
             num_returns=ledger.num_returns,
             lent_at_returns=0 if loan is None else loan.num_returns,
             excluded=tuple(self._sample(sorted(self._owners.excluded), MAX_LISTED)),
-            unshared=(unshared.without_below(position.first - MAX_AGE) & ledger.returnable).to_bytes(),
+            unshared=self._unshared_blocks(ledger).to_bytes(),
             returned=(window & ledger.returned.blocks).to_bytes(),
             return_counters=tuple(ledger.returned.counters.items()),
             **fields,

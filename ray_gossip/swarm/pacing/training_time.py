@@ -169,12 +169,17 @@ class TrainingTime:
         Args:
             winners: it may be the model of any of these, which may have got this peer's training only from itself.
         """
-        shared_ms = self._total_ms - self.unshared_ms(present=present)
-        shared_ms = min([shared_ms, *(self._met_ms.get(index, shared_ms) for index in winners)])
+        kept_ms = self._total_ms - self.unshared_ms(present=present)
+        shared_ms = min([kept_ms, *(self._met_ms.get(index, kept_ms) for index in winners)])
         partly_shared_ms = self._shared_ms[-1] - self._covered_ms
         from_ms = shared_ms - partly_shared_ms
         self._dropped_from_ms = from_ms if self._dropped_from_ms is None else min(from_ms, self._dropped_from_ms)
+
+        # The new model may hold this peer's earlier training, and be outdated in turn when a lost member returns.
+        absent = {index: ms for index, ms in self._shared_ms_by_lost_member.items() if not present(index)}
+        self._total_ms = kept_ms
         self.record_replaced_weights()
+        self._shared_ms_by_lost_member = {index: min(ms, kept_ms) for index, ms in absent.items()}
 
     def drop(self, *, present: Callable[[int], object], winners: Iterable[int] = ()) -> None:
         """Records that this peer takes the model of the present members, which lacks its training since they parted."""

@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.swarm.pacing.training_time import HeldTraining
 from tests.unit.loop.work.simulated_sharing import World
 
@@ -88,3 +89,22 @@ def test_saved_position_lacks_dropped_blocks_and_progress_does_not_fall():
     resumed = World(1, 100).peers[0].make_queue(1)
     resumed.load_state_dict(queue.state_dict())
     assert resumed.share.first_open_sample == 20
+
+
+def test_unshared_blocks_of_a_saved_peer_return_if_a_resumed_one_drops_its_model():
+    (peer,) = World(1, 100).peers
+    queue = peer.make_queue(1)
+    queue.begin(100)
+    queue.next_epoch()
+    for step in range(50):
+        peer.sharing.follow_model(HeldTraining(step, min(step, 30)))
+        queue.next_batch()
+        queue.count_step()
+
+    (resumed,) = World(1, 100).peers
+    resumed.sharing.follow_model(HeldTraining(0, 0))
+    resumed.make_queue(1).load_state_dict(merge_positions([queue.state_dict()]))
+    assert resumed.queue.share.first_open_sample == 50
+
+    resumed.sharing.follow_model(HeldTraining(0, 0, dropped_from_ms=0))
+    assert resumed.queue.share.first_open_sample == 30
