@@ -209,7 +209,7 @@ class SwarmJoiner:
 
         self._network.set_state_provider(self._snapshot.copy_for_transfer)
         progress = self.read_progress()
-        if self._has_final_average_ended() and self._have_all_ended():  # after a crash, this model would be the last
+        if self._is_run_over():  # after a crash of all others, this model is the last, and must train on
             raise SwarmError(TOO_LATE)
         from_round = progress.latest_round + _ROUNDS_AHEAD
         self._network.signals.record_step(0.0)  # the others may call it at once
@@ -233,16 +233,20 @@ class SwarmJoiner:
 
     def _raise_if_too_late(self) -> None:
         """Call it regularly while this peer gets no model."""
+        if self._is_run_over():
+            raise SwarmError(TOO_LATE)
         if not self._have_all_ended():
             self._saw_others_at = time.monotonic()
-        elif self._has_final_average_ended() or time.monotonic() > self._saw_others_at + DEAD_S:
+        elif time.monotonic() > self._saw_others_at + DEAD_S:
             raise SwarmError(TOO_LATE)  # a network process would have restarted by now
 
     def _have_all_ended(self) -> bool:
         return self._call_with_retry(lambda: self._network.call(Commands.have_all_ended))
 
-    def _has_final_average_ended(self) -> bool:
-        return any(member.left and member.mean for member in self._network.view.members)
+    def _is_run_over(self) -> bool:
+        """A result settles it, also if a member's machine is off, so that nobody knows whether that has ended."""
+        finished = [member for member in self._network.view.members if member.left and member.mean]
+        return any(member.has_result for member in finished) or (bool(finished) and self._have_all_ended())
 
     def record_averaged_round(self) -> None:
         """Records a successful round, and resets the count of restores if the last one was long ago."""
