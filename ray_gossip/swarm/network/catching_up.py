@@ -36,7 +36,7 @@ from ray_gossip.swarm.network.listening import Listener
 from ray_gossip.swarm.network.messenger import Messenger
 from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.protocol.answer_log import FEW_ANSWERS
-from ray_gossip.swarm.protocol.membership import Membership
+from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, OfferRequest
 from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, RecoveryPlan, RoundPlan
 from ray_gossip.system.log import suppress_and_log
@@ -90,6 +90,7 @@ class CatchUp:
         self._asks_to_rebuild = False
         self._problem = ""
         self._returning_rounds = 0  # that are left
+        self._followed_at = -math.inf
 
         # By axis:
         self._reference_ids: dict[int, int] = {}  # after the answers that have arrived
@@ -154,10 +155,12 @@ class CatchUp:
         self._num_attempts[axis] += 1
         answers = await self._list_answers(axis, after_round=round)
 
+        # The group waits for a peer that cannot gain on it, but not for one that was cut off again.
+        has_just_followed = axis in self._followed and self._membership.clock() < self._followed_at + DEAD_S
         has_no_way = answers is None and self._num_downloads[axis] >= _MAX_DOWNLOADS
         if has_no_way or self._num_attempts[axis] > _MAX_ATTEMPTS:
             self._give_up()
-        elif answers is not None and (len(answers) <= FEW_ANSWERS or axis in self._followed):
+        elif answers is not None and (len(answers) <= FEW_ANSWERS or has_just_followed):
             await self._replay(axis, answers)
         else:
             await self._sit_out(axis, answers)
@@ -202,6 +205,7 @@ class CatchUp:
                 if answers is not None and await self._replay(axis, answers):
                     num_answers += len(answers)
                     self._followed.add(axis)
+                    self._followed_at = self._membership.clock()
                     self._returning_rounds = _RETURNING_ROUNDS
                 else:  # the next round along this axis decides
                     del self._reference_ids[axis]
