@@ -12,6 +12,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NoReturn, TypeVar
 
 from hivemind.p2p import P2PDaemonError, P2PHandlerError, PeerID
@@ -21,7 +22,11 @@ from hivemind.utils.multiaddr import Multiaddr
 from ray_gossip.swarm.network.connections import ConnectionPool
 from ray_gossip.swarm.protocol.messages import (
     MalformedMessageError,
+    Message,
     Note,
+    Packet,
+    Proposal,
+    Stage,
     is_question,
     packet_from_wire,
     packet_to_wire,
@@ -70,7 +75,8 @@ class Messenger:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._waiters: list[asyncio.Future[None]] = []
-        self._calls: dict[asyncio.Task[None], str] = {}  # and the peer that each goes to
+        self._calls: dict[str, dict[asyncio.Task[None], Packet]] = {}  # by peer id, with what each carries
+        self._next_proposals: dict[tuple[str, Stage], Packet] = {}  # that wait for a call to end
         self._dialed: set[str] = set()  # peers whose addresses the daemon has
 
     def receive(self, sender: str, wire: bytes) -> None:
@@ -114,12 +120,7 @@ class Messenger:
         while membership.disconnects:
             self._connections.disconnect(membership.disconnects.pop())
         for peer_id, packet in outbox:
-            wire = packet_to_wire(packet)
-            if self._poller.send_packet(peer_id, wire) or (is_question(packet) and peer_id in self._calls.values()):
-                continue
-            call = self._loop.create_task(self._send_through_daemon(peer_id, wire))
-            self._calls[call] = peer_id
-            call.add_done_callback(self._end_call)
+            self._send(peer_id, packet)
         if next_at < self._timer_at:  # a timer that fires too early does no harm
             if self._timer is not None:
                 self._timer.cancel()
@@ -127,8 +128,30 @@ class Messenger:
             self._timer = self._loop.call_later(max(0.0, next_at - time.monotonic()) + 0.001, self._on_timer)
         self._wake_waiters()
 
-    def _end_call(self, call: asyncio.Task[None]) -> None:
-        del self._calls[call]
+    def _send(self, peer_id: str, packet: Packet) -> None:
+        """A peer that returns to a large group answers hundreds of packets at once, which would choke a slow link."""
+        wire, message = packet_to_wire(packet), packet.message
+        if self._poller.send_packet(peer_id, wire):
+            return
+
+        under_way = self._calls.get(peer_id, {}).values()
+        is_duplicate = any(each.message == message and each.progress == packet.progress for each in under_way)
+        if is_duplicate or (is_question(packet) and under_way):
+            return
+        if isinstance(message, Proposal) and any(_is_proposal_for(each.message, message.stage) for each in under_way):
+            self._next_proposals[peer_id, message.stage] = packet  # it says all that an earlier one does
+            return
+
+        call = self._loop.create_task(self._send_through_daemon(peer_id, wire))
+        self._calls.setdefault(peer_id, {})[call] = packet
+        call.add_done_callback(partial(self._end_call, peer_id))
+
+    def _end_call(self, peer_id: str, call: asyncio.Task[None]) -> None:
+        message = self._calls[peer_id].pop(call).message
+        if not self._calls[peer_id]:
+            del self._calls[peer_id]
+        if isinstance(message, Proposal) and (packet := self._next_proposals.pop((peer_id, message.stage), None)):
+            self._send(peer_id, packet)
         self._wake_waiters()
 
     def _wake_waiters(self) -> None:
@@ -156,13 +179,13 @@ class Messenger:
         await self.wait_for(is_over, within_s=2 * ANSWER_S)  # for the question, and for its answer
 
     def _may_answer(self, peer_id: str) -> bool:
-        return peer_id in self._calls.values() or self.was_reached(peer_id) or peer_id in self._poller.connections
+        return peer_id in self._calls or self.was_reached(peer_id) or peer_id in self._poller.connections
 
     async def flush(self, *, within_s: float) -> None:
         """Waits until the packets on their way through libp2p have arrived."""
         self.advance()
         if self._calls:
-            await asyncio.wait(list(self._calls), timeout=within_s)
+            await asyncio.wait([call for calls in self._calls.values() for call in calls], timeout=within_s)
 
     def was_reached(self, peer_id: str) -> bool:
         """Returns whether the latest call to a peer has arrived."""
@@ -216,6 +239,10 @@ class Messenger:
         with self._lock:
             self._protocol.on_unreachable(peer_id)
         self.advance()
+
+
+def _is_proposal_for(message: Message, stage: Stage) -> bool:
+    return isinstance(message, Proposal) and message.stage == stage
 
 
 async def do_all_refuse(addresses: Sequence[str]) -> bool:

@@ -35,6 +35,7 @@ _REPEAT_SHARE = 0.1  # in a long wait, the pause between repeats grows to this s
 _ANSWER_S = 0.5  # a member that has not answered a repeat for this long is silent, rather than late
 _SUSPECT_S = 1.0  # a member that has not answered for this long may be frozen or cut off
 _AGREE_S = 2.0  # after the deadline, for the members that have come to agree on a smaller group
+_PROMPT_PROPOSALS = 3  # of one stage, which go out at once
 _BACK_SOON = (Code.OTHER_VIEW, Code.AHEAD, Code.HAS_MET, Code.GAVE_UP)  # causes of a live member's absence
 _GROUP_ID = struct.Struct("<10sqH")  # a digest of the members, and the stage
 
@@ -122,6 +123,8 @@ class GroupFormation:
         self._absent = dict(absent or {})
         membership.groupmates.update(self._groupmates, self._absent)
         self._has_changed = not stands  # since this peer last sent its proposal
+        self._sent: list[Proposal] = []  # in packets to all groupmates
+        self._send_at = -math.inf  # the earliest time for the next
         self._is_in_header = stands  # this peer's proposal has gone out only in a header, not in packets
         self.stands = stands  # stays true while only the expected headers arrive
         peer_ids = (self._own.peer_id, *self._groupmates)
@@ -182,7 +185,9 @@ class GroupFormation:
     def receive(self, sender: str, proposal: Proposal) -> None:
         if sender not in self._remaining or self._remaining[sender].layout != self._own.layout:  # `advance` says why
             return
-        self._asked_at.pop(sender, None)
+        if (asked_at := self._asked_at.pop(sender, None)) is not None:
+            # On a slow link, answers queue behind other traffic. A longer wait was rather a freeze.
+            self._membership.record_latency(min(self._membership.clock() - asked_at, _SUSPECT_S))
         if proposal.stage < self.stage:  # the sender is still at an earlier stage, and will come
             return
         earlier = self._disputed.pop(sender, proposal)
@@ -232,7 +237,7 @@ class GroupFormation:
         if proposal.stage == self.stage and group_id != self.scheduled.id:
             # Only a packet names its members, and it sends none unasked if this peer's proposal suits it.
             self.fall_back()
-            self._repeat_at = self._membership.clock()
+            self._ask(sender)
         elif not self.stands or proposal.stage != self.stage or self._has_other_generation(proposal):
             self.receive(sender, proposal)
         else:
@@ -358,14 +363,11 @@ class GroupFormation:
             self._settle_disputes()
             if 1 + len(self._remaining) < self.min_size:
                 self._withdraw()
-        if self._has_changed:
-            self._has_changed = False
-            proposal = self.proposal()
-            for peer_id in self._groupmates:
-                self._membership.send(peer_id, proposal)
+        pending = [] if self.has_ended else self._members_that_disagree()
+        if self._has_changed and (now >= self._send_at or not pending):
+            self._send_to_all(now)
         if self.has_ended:
             return math.inf
-        pending = self._members_that_disagree()
         if not pending:
             self._form_group()
             return math.inf
@@ -373,10 +375,24 @@ class GroupFormation:
             pause_s = max(FIRST_REPEAT_S, min(_ANSWER_S, now - self._began_at), _REPEAT_SHARE * (now - self._began_at))
             self._repeat_at = now + min(_MAX_REPEAT_S, pause_s) + self._membership.latency_s
             for peer_id in pending:
-                self._asked_at.setdefault(peer_id, now)
-                self._membership.send(peer_id, self.proposal(wants_answer=True))
-                self._membership.expect_answer(peer_id)
-        return min(self._repeat_at, self._deadline)
+                self._ask(peer_id)
+        return min(self._repeat_at, self._deadline, self._send_at if self._has_changed else math.inf)
+
+    def _send_to_all(self, now: float) -> None:
+        """Changes come in bursts. If each went to all groupmates, a large group would choke a slow link."""
+        self._has_changed = False
+        if (proposal := self.proposal()) in self._sent:
+            return
+        self._sent.append(proposal)
+        if len(self._sent) >= _PROMPT_PROPOSALS:
+            self._send_at = now + FIRST_REPEAT_S
+        for peer_id in self._groupmates:
+            self._membership.send(peer_id, proposal)
+
+    def _ask(self, peer_id: str) -> None:
+        self._asked_at.setdefault(peer_id, self._membership.clock())
+        self._membership.send(peer_id, self.proposal(wants_answer=True))
+        self._membership.expect_answer(peer_id)
 
     def _members_that_disagree(self) -> list[str]:
         own = set(self.proposal().members)
