@@ -8,7 +8,7 @@ The loss is that of the mean of the living peers' models, on held-out text. The 
 without faults has after four fifths of its run. Peer-seconds count each machine for as long as it exists, also while it
 is frozen, cut off or downloads the model.
 
-Target: at most 1.15 times the peer-seconds.
+Target: at most 1.15 times the peer-seconds, and no peer drops training unless a fault has struck it.
 
     python benchmarks/goodput.py     about five minutes on two cores
 """
@@ -47,6 +47,7 @@ class Result(NamedTuple):
     evaluations: list[Evaluation]
     num_faults: int
     low_rank_share: float  # of the rounds that have averaged
+    num_healthy_drops: int  # notices of dropped training by initial peers that no fault has struck
 
 
 def load_samples() -> tuple[Tensor, Tensor]:
@@ -72,6 +73,7 @@ def train_swarm(duration_s: float, has_faults: bool, seed: int) -> Result:
     training_samples, test_samples = load_samples()
     swarm, rng = Swarm(), random.Random(seed)
     models: dict[Machine, nn.Module] = {}  # of the peers that have joined
+    struck = set[int]()  # the numbers of machines
     num_rounds = Counter[bool]()  # by whether they have sent low rank
 
     def make_model() -> nn.Module:
@@ -94,6 +96,7 @@ def train_swarm(duration_s: float, has_faults: bool, seed: int) -> Result:
 
     def strike(fault: str) -> None:
         victim = rng.choice(swarm.running)
+        struck.add(victim.number)
         if fault == "replacement":
             victim.kill(with_machine=True)
         elif fault == "freeze":
@@ -127,7 +130,10 @@ def train_swarm(duration_s: float, has_faults: bool, seed: int) -> Result:
             num_faults += 1
         elif since_fault_s == FAULT_S and len(swarm.running) < NUM_PEERS:
             swarm.start(train, Link(MBIT_PER_S))
-    return Result(evaluations, num_faults, num_rounds[True] / num_rounds.total())
+
+    healthy = {*range(NUM_PEERS)} - struck
+    num_healthy_drops = sum(line.machine in healthy for line in swarm.notices("missed_rounds"))
+    return Result(evaluations, num_faults, num_rounds[True] / num_rounds.total(), num_healthy_drops)
 
 
 def peer_seconds_to(target: float, evaluations: list[Evaluation]) -> float:
@@ -163,6 +169,9 @@ def main() -> int:
     ratio = costs["with faults"] / costs["without faults"]
     failures = [f"faults cost {ratio:.2f} times the peer-seconds"] if ratio > MAX_RATIO else []
     failures += [f"few rounds {name} send low rank" for name, each in results.items() if each.low_rank_share < 0.8]
+    failures += [
+        f"healthy peers have dropped training {name}" for name, each in results.items() if each.num_healthy_drops
+    ]
     return conclude({"target": target, "peer_seconds": costs, "ratio": ratio}, failures)
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Iterator
+import statistics
+from collections.abc import Iterator, Mapping
 
 from .run import Peer, Run
 
@@ -59,15 +61,16 @@ def check_learned_samples(run: Run) -> Iterator[str]:
 
 
 def check_duration(run: Run) -> Iterator[str]:
-    """Fixed paces, and gradients on a slow link, make the steps wait for the network."""
+    """On a slow or far link, steps wait for their rounds also without a fault. That time counts as needed."""
     scenario = run.scenario
-    has_waits = scenario.mode == "gradients" and (scenario.links, scenario.latency) != ("fast", "near")
-    if scenario.work != "shared" or not scenario.has_defaults or has_waits or run.first_end_s == math.inf:
+    if scenario.work != "shared" or not scenario.has_defaults or run.first_end_s == math.inf:
         return
 
+    has_waits = (scenario.links, scenario.latency) != ("fast", "near")
+    steps_s = {each: _undisturbed_step_s(run, each) if has_waits else each.step_s for each in run.peers}
     needed_s, num_possible = run.first_step_s, 0.0
     while num_possible < run.num_samples and needed_s < run.first_end_s:
-        num_possible += _TICK_S * _possible_speed(run, needed_s)
+        num_possible += _TICK_S * _possible_speed(run, steps_s, needed_s)
         needed_s += _TICK_S
 
     num_faults = sum(each.kind != "change of links" for each in run.disturbances)
@@ -75,9 +78,24 @@ def check_duration(run: Run) -> Iterator[str]:
         yield f"promise: the work has taken {run.first_end_s:.0f} s, where {needed_s:.0f} s were needed"
 
 
-def _possible_speed(run: Run, at_s: float) -> float:
+def _failed_s(peer: Peer) -> float:
+    return math.inf if peer.machine.error is None else peer.ended_s
+
+
+def _undisturbed_step_s(run: Run, peer: Peer) -> float:
+    """Returns the mean time between two steps, away from all faults."""
+    kinds = [each.kind for each in run.disturbances if each.kind != "change of links"]
+    gaps_s = [
+        later.at_s - earlier.at_s
+        for earlier, later in itertools.pairwise(peer.steps)
+        if not run.disturbances_of(kinds, earlier.at_s - _NOTICE_S, later.at_s)
+    ]
+    return statistics.mean(gaps_s or [peer.step_s])
+
+
+def _possible_speed(run: Run, steps_s: Mapping[Peer, float], at_s: float) -> float:
     """Returns the samples per second of the peers that nothing keeps from working."""
-    present = [each for each in run.peers if each.started_s <= at_s < each.died_s]
+    present = [each for each in run.peers if each.started_s <= at_s < min(each.died_s, _failed_s(each))]
     idle = set[Peer]()
     for fault in run.disturbances_of([*_PARTITIONS, "evaluation", "broken link"], at_s, at_s):
         if fault.kind == "broken link":
@@ -85,5 +103,5 @@ def _possible_speed(run: Run, at_s: float) -> float:
         else:
             idle.update(present if (fault.kind, run.scenario.mode) == ("evaluation", "gradients") else fault.peers)
 
-    speeds = [1 / each.step_s for each in present if each not in idle]
+    speeds = [1 / steps_s[each] for each in present if each not in idle]
     return sum(speeds) if run.scenario.mode == "weights" else len(speeds) * min(speeds, default=0.0)

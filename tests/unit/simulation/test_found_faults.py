@@ -335,3 +335,56 @@ def test_peers_report_dropped_training_if_their_part_of_a_chain_is_outdated_as_a
     settings |= {"speeds": 10, "links": "changing", "latency": "far", "slow_mbit_per_s": 4.0}
     steps_s = (0.206, 1.905, 2.055, 0.785, 0.514)
     assert violations(Scenario(peers=5, events=events, steps_s=steps_s, **settings), seed=10852) == []
+
+
+def test_peer_that_was_restored_during_a_cut_repeats_all_its_training_since():
+    events = (
+        Event("cut", "founder", "any", 8.84, 15.0, victims=(0,), with_machine=True),
+        Event("NaN", "minority", "any", 23.07, 2.0, victims=(1,)),
+        Event("freeze", "majority", "any", 23.96, 25.0, victims=(2, 1)),
+    )
+    settings = {
+        "minimum": "set",
+        "message": "8bit",
+        "optimizer": "Adam",
+        "speeds": 10,
+        "links": "changing",
+        "slow_mbit_per_s": 4.0,
+    }
+    scenario = Scenario(events=events, steps_s=(0.168, 0.123, 1.233), **settings)
+    assert violations(scenario, seed=82) == []
+
+
+def test_joiner_hears_that_it_is_too_late_although_a_machine_is_off():
+    events = (Event("wave", "founder", "end", 22.02, 25.0, victims=(0,), with_machine=True),)
+    settings = {"peers": 4, "speeds": 10, "links": "slow", "slow_mbit_per_s": 0.25}
+    scenario = Scenario(events=events, steps_s=(0.279, 0.263, 0.164, 1.644), **settings)
+    assert violations(scenario, seed=100) == []
+
+
+def test_training_that_only_a_saved_model_held_is_repeated_if_that_is_dropped():
+    events = (
+        Event("load", "majority", "catching up", 7.86, 25.0, victims=(11, 0, 10, 7, 3, 4, 6, 5, 8), with_machine=True),
+        Event("cut", "majority", "any", 22.85, 15.0, victims=(6, 7, 8, 0, 10, 11, 5, 4, 9), with_machine=True),
+        Event("resume", "minority", "any", 22.89, 8.0, victims=(10, 11, 2, 9, 7, 8)),
+    )
+    settings = {
+        "peers": 12,
+        "groups": "listed",
+        "message": "8bit",
+        "optimizer": "Adam",
+        "links": "slow",
+        "slow_mbit_per_s": 4.0,
+    }
+    scenario = Scenario(events=events, steps_s=(1.56,) * 12, **settings)
+    assert violations(scenario, seed=148) == []
+
+
+def test_group_does_not_wait_for_a_joiner_that_was_cut_off_while_it_caught_up():
+    events = (
+        Event("broken link", "majority", "end", 12.23, 8.0, victims=(0,), with_machine=True),
+        Event("cut", "majority", "catching up", 21.36, 25.0, victims=(1,), with_machine=True),
+    )
+    settings = {"peers": 2, "links": "changing", "slow_mbit_per_s": 0.25}
+    scenario = Scenario(events=events, steps_s=(0.3,) * 2, **settings)
+    assert violations(scenario, seed=267) == []
