@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.errors import DivergedError, SwarmError
+from ray_gossip.mixing.bit_budget import MAX_STRIPES
 
 from ..simulation.swarm import Line
 from .promises import check_duration, check_learned_samples, check_one_leader, find_leaders
@@ -22,11 +23,14 @@ from .scenarios import MAX_PEERS
 _SEPARATING = ("freeze", "cut", "cut of a pair", "dead network process", "broken link")
 _DEATHS = ("death", "replacement")
 _SETTLE_S = 25.0  # for a death to be noticed, or for a healed cut
+_FAULT_S = 20.0  # that the others may lose to notice a fault
 _OUTDATED_S = 35.0  # after a fault, until every model counts again
 _LONGEST_LOAN_S = 5.0  # of shared work on a slow link. Nobody can take over the last loan
 _JOIN_S = 6.0  # until a peer averages with GPUs, whose link carries a model in a fraction of a second
 _DOWNLOAD_MBIT = 4.0  # a model with Adam's state
 _DROPPED_WEIGHT = 0.15  # of one peer's share. Work with less weight in the final model counts as dropped
+_MEANS_TO_COVER = 4  # with three fragments and a late mean
+_MAX_DILUTION = 0.25  # of a run, whatever its faults
 _ROUND_S = 5.0  # about the longest time between two averages of a parameter
 
 
@@ -40,6 +44,7 @@ def find_violations(run: Run) -> list[str]:
         check_one_leader,
         check_learned_samples,
         check_duration,
+        _check_stalls,
         _check_recovery,
         _check_joins,
         _check_late_drops,
@@ -132,6 +137,19 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
 
 def _generation_at(peer: Peer, at_s: float) -> int:
     return max((step.generation for step in peer.steps if step.at_s <= at_s), default=-1)
+
+
+def _check_stalls(run: Run) -> Iterator[str]:
+    """With shared work, a peer takes steps while others are struck. Only founders wait, for each other's first step."""
+    scenario = run.scenario
+    if (scenario.mode, scenario.work, scenario.links) != ("weights", "shared", "fast") or not scenario.has_defaults:
+        return
+
+    struck = {peer for each in run.disturbances for peer in each.peers}
+    for peer in _survivors(run):
+        for earlier, later in itertools.pairwise(peer.steps[2:] if peer not in struck else ()):
+            if later.at_s - earlier.at_s > peer.step_s + _FAULT_S:
+                yield f"stall: {peer} took no step from {earlier.at_s:.0f} to {later.at_s:.0f} s"
 
 
 def _check_recovery(run: Run) -> Iterator[str]:
@@ -255,10 +273,11 @@ def _check_work(run: Run) -> Iterator[str]:
     equal_shares = has_trained / has_trained.sum(0).clamp(min=1)
 
     # What a peer has not yet passed on is lost with its model.
-    lost_models = {each for each in run.peers if each not in survivors}
-    lost_models |= {each for nan in run.disturbances_of(["NaN"]) for each in nan.peers}
-    for peer in lost_models:
-        weights[peer.row] = weights[peer.row].maximum(equal_shares[peer.row])
+    losses = [(each, min(each.died_s, each.ended_s)) for each in run.peers if each not in survivors]
+    losses += [(each, nan.began_s) for nan in run.disturbances_of(["NaN"]) for each in nan.peers]
+    for peer, lost_s in losses:
+        slots = _unshared_slots(run, peer, lost_s)
+        weights[peer.row, slots] = weights[peer.row, slots].maximum(equal_shares[peer.row, slots])
 
     for peer in run.peers:
         print(f"{peer!s:12}", *(f"{each:4.2f}" if each else "    " for each in weights[peer.row].tolist()))
@@ -267,6 +286,15 @@ def _check_work(run: Run) -> Iterator[str]:
     yield from _check_work_beside_sleepers(run, trained_s * is_dropped)
     if run.scenario.pace != "outer momentum":  # it does not keep sums
         yield from _check_dilution(run, weights, has_trained.any(0) & (has_trained & ~is_dropped).any(0))
+
+
+def _unshared_slots(run: Run, peer: Peer, at_s: float) -> list[int]:
+    """Returns the slots of a peer's steps since the means that have last covered its model, up to its next step."""
+    steps = peer.steps[: 1 + sum(each.at_s <= at_s for each in peer.steps)]
+    means_s = [each.at_s for each in steps[:-1] if each.has_averaged]
+    num_means = _MEANS_TO_COVER if run.scenario.links == "fast" else MAX_STRIPES
+    since_s = means_s[-num_means] if len(means_s) >= num_means else 0.0
+    return sorted({each.slot for each in steps if each.at_s >= since_s})
 
 
 def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]:
@@ -293,6 +321,7 @@ def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]
         lag_s = min(each.ended_s - each.began_s, (64 if each.kind == "evaluation" else 12) * step_s + _ROUND_S)
         num_members = sum(peer.is_founder or peer.joined_s < each.began_s for peer in _survivors(run))
         allowed_s += 1.0 + lag_s * min(1.0, len(each.peers) / max(1, num_members))
+    allowed_s = min(allowed_s, _MAX_DILUTION * scenario.duration_s)
     if lost_s > allowed_s:
         yield f"lost work: older models have undone {lost_s:.1f} s of training, and {allowed_s:.1f} s are allowed"
 
@@ -320,7 +349,7 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
         dropped_s = float((speeds * trained_s * is_dropped)[:, slots].sum())
         kept_s = float((speeds * seconds * ~is_dropped)[:, around].sum())
         one_step_s = sum(each.step_s for each in run.peers if is_dropped[each.row, slots].any())  # of a missed round
-        if is_span and dropped_s > 1.25 * kept_s + max(SLOT_S, 1.1 * one_step_s):
+        if is_span and dropped_s > kept_s + max(SLOT_S, 1.1 * one_step_s):
             yield f"lost work: in the slots {slots}, {dropped_s:.0f} s of training were dropped for {kept_s:.0f} s"
 
     for peer in _survivors(run):
