@@ -25,6 +25,7 @@ from ray_gossip.swarm.protocol.messages import (
     Message,
     Note,
     Packet,
+    Ping,
     Proposal,
     Stage,
     is_question,
@@ -136,7 +137,10 @@ class Messenger:
 
         under_way = self._calls.get(peer_id, {}).values()
         is_duplicate = any(each.message == message and each.progress == packet.progress for each in under_way)
-        if is_duplicate or (is_question(packet) and under_way):
+        # A ping through a third member is rare, and the only sign of a broken link.
+        own_id = self._protocol.membership.own.peer_id
+        is_relayed = isinstance(message, Ping) and (message.origin, message.target) != (own_id, peer_id)
+        if is_duplicate or (is_question(packet) and under_way and not is_relayed):
             return
         if isinstance(message, Proposal) and any(_is_proposal_for(each.message, message.stage) for each in under_way):
             self._next_proposals[peer_id, message.stage] = packet  # it says all that an earlier one does

@@ -388,3 +388,10 @@ def test_group_does_not_wait_for_a_joiner_that_was_cut_off_while_it_caught_up():
     settings = {"peers": 2, "links": "changing", "slow_mbit_per_s": 0.25}
     scenario = Scenario(events=events, steps_s=(0.3,) * 2, **settings)
     assert violations(scenario, seed=267) == []
+
+
+def test_broken_link_is_found_although_the_third_peer_is_always_being_called():
+    events = (Event("broken link", "majority", "start", 12.99, 8.0, victims=(0, 1)),)
+    settings = {"message": "4bit", "optimizer": "Adam", "speeds": 10, "latency": "far", "slow_mbit_per_s": 4.0}
+    scenario = Scenario(events=events, steps_s=(1.189, 0.123, 1.233), **settings)
+    assert violations(scenario, seed=204) == []
