@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ray_gossip.errors import DivergedError, SwarmError
 from ray_gossip.mixing.bit_budget import MAX_STRIPES
+from ray_gossip.swarm.pacing.speeds import SAME_SPEED
 
 from ..simulation.swarm import Line
 from .promises import check_duration, check_learned_samples, check_one_leader, find_leaders
@@ -31,6 +32,8 @@ _DOWNLOAD_MBIT = 4.0  # a model with Adam's state
 _DROPPED_WEIGHT = 0.15  # of one peer's share. Work with less weight in the final model counts as dropped
 _MEANS_TO_COVER = 4  # with three fragments and a late mean
 _MAX_DILUTION = 0.25  # of a run, whatever its faults
+_ROUNDS_TO_GAIN, _MIN_GAIN = 50, 1.1
+_CLEARLY_MORE = 1.4  # computation of one side of a partition
 _ROUND_S = 5.0  # about the longest time between two averages of a parameter
 
 
@@ -50,6 +53,8 @@ def find_violations(run: Run) -> list[str]:
         _check_late_drops,
         _check_members,
         _check_result,
+        _check_final_average,
+        _check_gain,
         _check_work,
         _check_samples,
         _check_notices,
@@ -244,6 +249,28 @@ def _check_result(run: Run) -> Iterator[str]:
         yield f"result: {_names(others)} ended as {others[0].outcome}"
 
 
+def _check_final_average(run: Run) -> Iterator[str]:
+    """The result holds as much training as the model of a peer that has worked to the end, apart from a few steps."""
+    finishers = [each for each in _survivors(run) if each.outcome == "averaged" and each.steps]
+    if not finishers or any(each.kind in ("rewind", "load") for each in run.scenario.events):  # with huge values
+        return
+
+    lost_s = min(each.last_held_s for each in finishers) - float(finishers[0].model.cells().sum())
+    if lost_s > _ROUND_S + 2 * max(run.scenario.steps_s):
+        yield f"lost work: the final average has undone {lost_s:.0f} s of training"
+
+
+def _check_gain(run: Run) -> Iterator[str]:
+    """The peers' gradients are mostly noise, so Adam's steps must be longer than those of a lone peer."""
+    scenario = run.scenario
+    if (scenario.mode, scenario.optimizer, scenario.links) != ("weights", "Adam", "fast") or not scenario.has_defaults:
+        return
+
+    for peer in _survivors(run):
+        if sum(step.has_averaged for step in peer.steps) > _ROUNDS_TO_GAIN and peer.largest_gain < _MIN_GAIN:
+            yield f"gain: the steps of {peer} had a gain of at most {peer.largest_gain:.2f}"
+
+
 def _is_end_disturbed(run: Run) -> bool:
     """Returns whether the last peers cannot know that they are the larger part: a machine that is off looks cut off."""
     if 2 * sum(each.machine.was_killed for each in run.peers) >= len(run.peers):
@@ -285,6 +312,7 @@ def _check_work(run: Run) -> Iterator[str]:
     yield from _check_dropped_work(run, trained_s, is_dropped)
     yield from _check_work_beside_sleepers(run, trained_s * is_dropped)
     if run.scenario.pace != "outer momentum":  # it does not keep sums
+        yield from _check_stronger_side(run, weights)
         yield from _check_dilution(run, weights, has_trained.any(0) & (has_trained & ~is_dropped).any(0))
 
 
@@ -295,6 +323,28 @@ def _unshared_slots(run: Run, peer: Peer, at_s: float) -> list[int]:
     num_means = _MEANS_TO_COVER if run.scenario.links == "fast" else MAX_STRIPES
     since_s = means_s[-num_means] if len(means_s) >= num_means else 0.0
     return sorted({each.slot for each in steps if each.at_s >= since_s})
+
+
+def _check_stronger_side(run: Run, weights: Tensor) -> Iterator[str]:
+    """After a long partition, the model is that of the side that has computed clearly more, and no blend of both."""
+    faults = [each for each in run.disturbances if each.kind != "change of links"]
+    if len(faults) != 1 or faults[0].kind != "cut" or not run.scenario.has_defaults:
+        return
+    (cut,) = faults
+    if cut.began_s < run.first_step_s or run.first_end_s < cut.ended_s:
+        return
+
+    # Peers count speeds near the fastest as equal, so a side must be stronger in both ways of counting.
+    fastest_s = min(run.scenario.steps_s)
+    speeds = {each: fastest_s / each.step_s for each in run.peers}
+    rounded = {peer: 1.0 if speed * SAME_SPEED > 0.95 else speed for peer, speed in speeds.items()}
+    first, last = (int((each - run.first_step_s) / SLOT_S) for each in (cut.began_s + _SETTLE_S, cut.ended_s))
+    for side in ({*cut.peers}, {*run.peers} - {*cut.peers}):
+        lead = sum(map(speeds.__getitem__, side)) / sum(rounded[each] for each in run.peers if each not in side)
+        if lead > _CLEARLY_MORE and first < last:
+            weight = float(weights[[each.row for each in side], first:last].sum(0).median())
+            if weight < 0.9:
+                yield f"lost work: the stronger side of the partition has only a weight of {weight:.2f}"
 
 
 def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]:

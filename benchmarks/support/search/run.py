@@ -97,6 +97,8 @@ class Peer:
     finished_s: float = math.inf  # its steps
     ended_s: float = math.inf
     died_s: float = math.inf  # or has ended early
+    last_held_s: float = 0.0  # the training in its model after its last step
+    largest_gain: float = 1.0  # of any step
     outcome: str | None = None
     is_leader: bool = False
     generation: int = 0
@@ -207,6 +209,7 @@ class Run:
                         break
                 else:
                     own.finished_s = self.swarm.now_s
+                own.last_held_s = float(model.cells().sum())
             own.outcome, own.is_leader = peer.final.outcome if peer.final else None, peer.is_leader
             own.generation = peer.generation
         finally:
@@ -257,6 +260,8 @@ class Run:
         for optimizer in optimizers:
             optimizer.step()
 
+        if (gains := peer.runtime.state.step_gain.gains) is not None:
+            own.largest_gain = max(own.largest_gain, *gains.factors)
         has_averaged = peer.rounds["averaged"] > num_averaged
         own.steps.append(Step(self.swarm.now_s, slot, peer.generation, samples, has_averaged, len(own.view.training)))
 

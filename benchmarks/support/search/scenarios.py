@@ -12,6 +12,7 @@ MAX_PEERS = 16  # in a run, including those that join
 FAULTS_FROM_S, FAULTS_UNTIL_S = 4.0, 24.0  # when faults begin, after the first step
 LASTING_S = 60.0  # of a fault that outlasts all timeouts
 DEFAULT_SHARE = 0.5  # of the scenarios, in which `join` gets no key but `gossip.average`
+PARTITION_SHARE = 0.1  # of the scenarios. Other draws rarely let two sides train apart for long
 GPU_SHARE = 0.03  # of the scenarios. They are few and short, because each second has a hundred steps
 GPU_STEP_S, HOST_REPLAY_S = 0.01, 0.04  # a CPU needs about so long for a mean of ResNet-18
 
@@ -143,6 +144,11 @@ def draw_scenario(seed: int) -> Scenario:
     if random.Random(f"GPU {seed}").random() < GPU_SHARE:
         return _draw_gpu_scenario(rng)
     scenario = _draw_settings(rng)
+    is_partition = random.Random(f"partition {seed}").random() < PARTITION_SHARE
+    if is_partition:
+        mode = rng.choice(["weights", "gradients"])  # each has its own way to count the worth of a side
+        while not (scenario.mode == mode and scenario.has_defaults and 3 <= scenario.peers <= 6):
+            scenario = _draw_settings(rng)
 
     # The cost of a simulation grows with its steps, and faster than the number of peers.
     fastest_s = max(0.3, 0.13 * scenario.peers)
@@ -154,7 +160,7 @@ def draw_scenario(seed: int) -> Scenario:
     # These rates give the automatic choice low rank, fragments or two bits. Other messages need more.
     chooses_bits = (scenario.mode, scenario.message, scenario.groups != "changing") == ("weights", "auto", True)
     is_small = scenario.message == "low rank" or (chooses_bits and scenario.pace == "auto")
-    events = _draw_events(rng, scenario)
+    events = (_draw_partition(rng, scenario),) if is_partition else _draw_events(rng, scenario)
     return scenario._replace(
         events=events,
         duration_s=scenario.duration_s + LASTING_S * any(each.for_s == LASTING_S for each in events),
@@ -217,6 +223,11 @@ def _draw_events(rng: random.Random, scenario: Scenario) -> tuple[Event, ...]:
         if rng.random() < 0.4:
             events.append(freeze._replace(kind="cut", at_s=freeze.at_s + freeze.for_s, for_s=rng.choice([2.0, 5.0])))
     return tuple(sorted(events, key=lambda event: event.at_s))
+
+
+def _draw_partition(rng: random.Random, scenario: Scenario) -> Event:
+    victims = rng.sample(range(scenario.peers), rng.randint(1, (scenario.peers - 1) // 2))
+    return Event("cut", "minority", "any", round(rng.uniform(FAULTS_FROM_S, FAULTS_UNTIL_S), 2), LASTING_S, (*victims,))
 
 
 def _draw_event(rng: random.Random, scenario: Scenario) -> Event:

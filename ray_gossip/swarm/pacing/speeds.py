@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from ray_gossip.swarm.protocol.members import MembershipView
 
-_SAME_SPEED = 1.5  # a smaller ratio may be noise
+SAME_SPEED = 1.5  # a smaller ratio may be noise
 _MIN_STEPS, _MIN_S = 3, 2.0  # of one measurement
 _MAX_S = 120.0  # each change doubles the time up to this, because all members get its news
 
@@ -40,7 +40,7 @@ class SpeedMeter:
             return
 
         speed = step_size / compute_s
-        if not self._published / _SAME_SPEED < speed < self._published * _SAME_SPEED:
+        if not self._published / SAME_SPEED < speed < self._published * SAME_SPEED:
             self._published = speed
             self._measure_for_s = min(_MAX_S, 2 * self._measure_for_s)
             self._publish(speed)
@@ -66,7 +66,7 @@ class RelativeSpeeds:
         self._speeds |= training
         fastest = max(self._speeds.values(), default=0.0)
         self.of_slow_members = {
-            index: speed / fastest for index, speed in training.items() if speed * _SAME_SPEED < fastest
+            index: speed / fastest for index, speed in training.items() if speed * SAME_SPEED < fastest
         }
 
     def of(self, peer_index: int) -> float:
