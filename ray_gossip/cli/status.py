@@ -423,7 +423,11 @@ def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
         *map(Text, indirect_connection_lines(state.indirect_connections())),
         *lost,
         *warning_lines(state),
-        *([Text("healthy: no warning, and no lost peer", style="green")] if status_exit_code(run) == HEALTHY else []),
+        *(
+            [Text("healthy: no warning, and no peer is missing", style="green")]
+            if status_exit_code(run) == HEALTHY
+            else []
+        ),
         Text(to_masked_printable_line(f"{location(run.run_dir)}: {_describe_status(run)}")),
     ]
 

@@ -15,7 +15,7 @@ from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress,
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry.outputs.log_files import LOG_PATTERNS
 from ray_gossip.telemetry.state.saved_state import STATE_FILE
-from ray_gossip.telemetry.state.summary import Summary
+from ray_gossip.telemetry.state.summary import Summary, result_paths
 
 _TRAINING_EVENTS = {kind.__name__ for kind in (Progress, Evaluation, Reported, RoundReport, PeerFinished)}
 _FILES = (
@@ -115,17 +115,23 @@ def restore_results(run_dir: Path, number: int) -> None:
 
 def read_summary_of_model(run_dir: Path, number: int | None = None) -> Summary | None:
     """Returns the summary of a finished run, or of the one that was set aside with this number, if it has its model."""
+    has_model = (run_dir / numbered_name("model.pt", number)).exists()
+    return _read_finished_summary(run_dir, number) if has_model else None
+
+
+def _read_finished_summary(run_dir: Path, number: int | None) -> Summary | None:
     try:
         summary: Summary = json.loads((run_dir / numbered_name("summary.json", number)).read_bytes())
-        return summary if summary["model"] and (run_dir / numbered_name("model.pt", number)).exists() else None
+        return summary if summary["model"] else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
 def _move_results(run_dir: Path, *, source: int | None, target: int | None) -> None:
-    """Gives the model's files and its summary another number."""
-    if (summary := read_summary_of_model(run_dir, source)) is not None:
-        folder, _, query = summary["model"].rpartition(numbered_name("model.pt", source))
+    """Gives the model's files and its summary another number. The user may have moved the model or the folder."""
+    if (summary := _read_finished_summary(run_dir, source)) is not None:
+        summary |= result_paths(run_dir, has_model=True)
+        folder, _, query = summary["model"].rpartition("model.pt")
         summary["model"] = folder + numbered_name("model.pt", target) + query
         text = json.dumps(summary, indent=2)
         write_atomically(run_dir / numbered_name("summary.json", target), f"{text}\n".encode())

@@ -194,6 +194,7 @@ def read_saved_tree(place: str | None) -> Tree:
 
 def check_place_has_no_password(place: str) -> None:
     """Raises ConfigError for a URI with a password, which Tune would write into the sweep's own files."""
+    place = storage.escape_uri(place)  # a password may hold a space
     if storage.is_uri(place) and (masked := mask_secret_patterns(place)) != place:
         raise ConfigError(
             f"Ray Tune would save the password of --run-dir {masked} in the sweep's files: remove it from the URI, and "

@@ -48,11 +48,17 @@ def test_run_of_earlier_version_loads_without_its_data(tmp_path, capsys, overrid
     assert not capsys.readouterr().err
 
 
+def test_reopened_run_keeps_the_summary_of_a_model_that_the_user_has_taken_away(tmp_path):
+    (tmp_path / "summary.json").write_text(json.dumps({"model": "model.pt", "run_id": "first"}))
+    assert set_results_aside(tmp_path) == 1
+    assert json.loads((tmp_path / "summary-1.json").read_text())["run_id"] == "first"
+
+
 def test_reopened_run_gives_its_earlier_models_only_by_name(tmp_path):
     saved = {}
     for number, name in ((1, "mlp"), (2, "resnet7")):
         saved[number] = write_run(tmp_path, f"model.name={name}")
-        (tmp_path / "summary.json").write_text(json.dumps({"model": "s3://a/b/model.pt?region=c", "run_id": name}))
+        (tmp_path / "summary.json").write_text(json.dumps({"model": "before/a/move/model.pt", "run_id": name}))
         assert set_results_aside(tmp_path) == number
 
     with pytest.raises(ConfigError, match=r"holds no model\.pt: finish the run .* such as .*/model-2\.pt$"):
@@ -61,12 +67,12 @@ def test_reopened_run_gives_its_earlier_models_only_by_name(tmp_path):
         for place in (tmp_path, tmp_path.as_uri()):
             torch.testing.assert_close(load_model(f"{place}/model-{number}.pt").state_dict(), model.state_dict())
     summary = json.loads((tmp_path / "summary-1.json").read_text())
-    assert summary == {"model": "s3://a/b/model-1.pt?region=c", "run_id": "mlp"}
+    assert summary == {"model": str(tmp_path / "model-1.pt"), "run_dir": str(tmp_path), "run_id": "mlp"}
 
     (tmp_path / "config.yaml").write_text("a mistake")
     restore_results(tmp_path, 2)
     torch.testing.assert_close(load_model(tmp_path).state_dict(), saved[2].state_dict())
-    assert json.loads((tmp_path / "summary.json").read_text())["model"] == "s3://a/b/model.pt?region=c"
+    assert json.loads((tmp_path / "summary.json").read_text())["model"] == str(tmp_path / "model.pt")
     assert not [*tmp_path.glob("*-2.*")]
 
 

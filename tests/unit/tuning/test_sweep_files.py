@@ -152,7 +152,7 @@ def test_masked_secret_in_search_space_raises_error_naming_key():
 
 
 @pytest.mark.parametrize("command", [["tune"], ["tune", "--resume"], ["submit", "--no-wait"]])
-@pytest.mark.parametrize("uri", ["file://me:hunter2-uri@localhost{}/sweep", "file://{}/sweep?token=hunter2-uri"])
+@pytest.mark.parametrize("uri", ["file://me:hunter2 uri@localhost{}/sweep", "file://{}/sweep?token=hunter2-uri"])
 def test_password_in_uri_is_refused_before_anything_is_written(command, uri, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("ray_gossip.cli.submission.JobSubmissionClient", lambda *_, **__: pytest.fail("it was asked"))
     assert cli.main([*command, "space.seed.grid=[1, 2]", "--run-dir", uri.format(tmp_path)]) == 2
