@@ -390,6 +390,8 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
     has_drop = is_dropped.any(0).tolist()
     for is_span, span in itertools.groupby(range(NUM_SLOTS), has_drop.__getitem__):
         slots = list(span)
+        if not any(trained_s[each.row, slots].any() for each in _survivors(run)):  # it has died with all who held it
+            continue
         # The other model may have been trained earlier, while these peers slept.
         was_kept = ((trained_s > 0) & ~is_dropped)[is_dropped[:, slots].any(1), : slots[0]]
         parted_in = min((max(each.nonzero().flatten().tolist(), default=0) for each in was_kept), default=0)
@@ -405,6 +407,8 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
     for peer in _survivors(run):
         dropped_s = float((trained_s * is_dropped)[peer.row].sum())
         reported_s = sum(map(_reported_s, _lines_of(run, peer)))
+        if peer.outcome != "averaged" and any(line.code == "final_average" for line in _lines_of(run, peer)):
+            dropped_s = 0.0  # it has said that it ends with another model than the others
         may_replay = run.scenario.mode == "gradients" or run.scenario.work == "equal steps"  # to make up its steps
         if reported_s and run.scenario.groups != "one":  # it cannot know what other groups have done with its work
             dropped_s = 0.0

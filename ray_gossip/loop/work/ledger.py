@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ray_gossip.checkpoints.position import BlockSet, Position
-from ray_gossip.loop.work.returns import MAX_AGE, ReturnedBlocks, TrainedBlocks
+from ray_gossip.loop.work.returns import MAX_AGE, HeldPosition, ReturnedBlocks, TrainedBlocks
 
 # The most blocks by which a peer may run ahead of the first unfinished one; it bounds the size of a note.
 WINDOW = 100_000
@@ -94,6 +94,7 @@ class Ledger:
     own_blocks: BlockSet = field(default_factory=BlockSet)  # that this peer has done lately
     own_parts: dict[int, int] = field(default_factory=dict)  # the same for `Position.reached`
     trained: TrainedBlocks = field(default_factory=TrainedBlocks)
+    held: HeldPosition = field(default_factory=HeldPosition)
     unshared_by: dict[str, BlockSet] = field(default_factory=dict)  # by peer id, as its latest note has said
     orphaned: BlockSet = field(default_factory=BlockSet)  # the same of peers that train no more
     returned: ReturnedBlocks = field(default_factory=ReturnedBlocks)

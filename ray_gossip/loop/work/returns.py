@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from functools import reduce
 from itertools import islice, takewhile
 
-from ray_gossip.checkpoints.position import BlockSet
+from ray_gossip.checkpoints.position import BlockSet, Position
+from ray_gossip.swarm.pacing.training_time import HeldTraining
 
 NUM_COUNTERS = 64  # peers share a counter by their index, so that a note stays small
 MAX_AGE = 50_000  # blocks before the first unfinished one; older ones cannot return
@@ -47,6 +48,29 @@ class ReturnedBlocks:
 
 def _has_more_returns(counters: Mapping[int, int], *, than: Mapping[int, int]) -> bool:
     return any(count > than.get(counter, 0) for counter, count in counters.items())
+
+
+class HeldPosition:
+    """Follows which of the swarm's work this peer's model holds. It lacks the rest if all other models are lost."""
+
+    def __init__(self) -> None:
+        self._held: Position | None = None
+        self._pending: tuple[int, Position] | None = None  # with the lap whose mean will bring it
+
+    def follow(self, position: Position, training: HeldTraining) -> None:
+        if self._pending is not None and training.dropped_from_ms is None:
+            if training.unshared_from_ms <= self._pending[0]:
+                return
+            self._held = self._pending[1]
+        self._pending = training.lap_ms, Position(position.layout, position.first, position.done)
+
+    def pop_lacking(self, position: Position) -> BlockSet:
+        """Returns the blocks that have been done since, once."""
+        held, self._held, self._pending = self._held, None, None
+        if held is None:
+            return BlockSet()
+        oldest = max(held.first, position.first - MAX_AGE)
+        return (BlockSet.between(oldest, position.first) | position.done) - held.done
 
 
 class TrainedBlocks:

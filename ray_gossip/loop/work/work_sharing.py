@@ -298,13 +298,13 @@ class WorkSharing:
     def follow_model(self, held: HeldTraining) -> None:
         """Records what rounds have done with this peer's training, and returns the blocks of any that was dropped."""
         self._held = held
-        if held.dropped_from_ms is None:
-            return
         with self._lock:
             for ledger in self._ledgers.values():
-                dropped = ledger.trained.pop_since(held.dropped_from_ms)
-                ledger.disown(dropped)
-                self._return_to_queue(ledger, dropped)
+                if held.dropped_from_ms is not None:
+                    dropped = ledger.trained.pop_since(held.dropped_from_ms)
+                    ledger.disown(dropped)
+                    self._return_to_queue(ledger, dropped)
+                ledger.held.follow(ledger.position, held)
 
     def release(self, ledger: Ledger, *, keep: Sequence[Piece] = ()) -> None:
         """Lets go of the blocks that this peer holds, so that any peer can take them, and tells their owners."""
@@ -491,6 +491,11 @@ class WorkSharing:
             is_left_behind = self.clock() > self._finished_at.get(peer_id, math.inf) + self.freeze_s
             if is_left_behind or peer_id not in self._owners.others:
                 ledger.orphaned |= ledger.unshared_by.pop(peer_id)
+
+        # While this peer has paused or lagged, the others have shared their training only with each other.
+        groupmates = {*(self._held.groupmates if self._held is not None else ())} - {self.peer_index}
+        if groupmates and groupmates.isdisjoint(member.peer_index for member in self._current_view().members):
+            ledger.orphaned |= ledger.held.pop_lacking(ledger.position)
 
     def _return_to_queue(self, ledger: Ledger, blocks: BlockSet) -> None:
         first_wanted = ledger.position.layout.block_of(ledger.left_until)

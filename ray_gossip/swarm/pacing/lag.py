@@ -278,7 +278,13 @@ class LagTracker:
         if not result.is_only_sender:  # the model of a listener may still outdate this one
             is_complete = len(result.group) >= len(self._view.training) and agreed.share == 1 and agreed.is_striped
             share = max(min_share, agreed.share)
-            self.time.record_mean(result.group, share=share, is_complete=is_complete, present=self._view.find_training)
+            self.time.record_mean(
+                result.group,
+                share=share,
+                is_only_group=result.num_axes == 1,
+                is_complete=is_complete,
+                present=self._view.find_training,
+            )
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
         self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)

@@ -14,6 +14,7 @@ _MAX_LAP_FACTOR = 2.0  # times the usual one; a longer lap had a sleep or an eva
 _PAUSE_LAPS = 3  # a pause is longer than this many laps, which allows for the running one and its round
 _MIN_STEPS = 5  # until then, a compilation or a sleep may be the median of the steps
 _ROUNDS_TO_REUNITE = 8  # after a member's return, until its model has surely met this one, also on a grid
+_MIN_SHARE = 1 / 64  # of a round in a small group, which bounds what a death repeats
 _MIN_REPORTED_MS = 1000
 _MIN_FURTHER_MS, _MIN_FURTHER_SHARE = 5000, 0.1  # of a further notice; the share is that of the earlier ones
 
@@ -24,6 +25,7 @@ class HeldTraining(NamedTuple):
     lap_ms: int  # at which the running lap began
     unshared_from_ms: int  # rounds have not carried all of the training since
     dropped_from_ms: int | None = None  # no model holds all of the training since
+    groupmates: Collection[int] = ()  # the indices in its latest mean, if all peers are one group
 
 
 class TrainingTime:
@@ -57,6 +59,7 @@ class TrainingTime:
         self._fragments = deque[tuple[int, float]]()  # the time and the share of the means that cover the model once
         self._covered_ms = 0  # until then, every parameter has gone into a mean
         self._dropped_from_ms: int | None = None
+        self._only_group: Collection[int] = ()
 
     def begin_lap(self, local_step: int) -> None:
         self._lap_step, self._lap_began_at = local_step, self._clock()
@@ -110,7 +113,7 @@ class TrainingTime:
     def take_held_training(self) -> HeldTraining:
         """Reports each drop once."""
         dropped_from_ms, self._dropped_from_ms = self._dropped_from_ms, None
-        return HeldTraining(self._total_ms, self._covered_ms, dropped_from_ms)
+        return HeldTraining(self._total_ms, self._covered_ms, dropped_from_ms, self._only_group)
 
     def record_saved_training(self, unshared_ms: int) -> None:
         """Adds the training that only the checkpoint of this peer holds."""
@@ -126,12 +129,19 @@ class TrainingTime:
             del self._num_rounds_since_return[index]
 
     def record_mean(
-        self, group: Collection[int], *, share: float = 1.0, is_complete: bool, present: Callable[[int], object]
+        self,
+        group: Collection[int],
+        *,
+        share: float,
+        is_only_group: bool,
+        is_complete: bool,
+        present: Callable[[int], object],
     ) -> None:
         """Records that the training up to the latest lap has gone into a mean.
 
         Args:
             share: of the parameters.
+            is_only_group: otherwise the groupmates may die or be outdated before they have passed the training on.
             is_complete: the mean has all peers and all parameters. After any other, a member that was lost may still
                 outdate this peer's training.
         """
@@ -140,7 +150,10 @@ class TrainingTime:
         self._met_ms |= dict.fromkeys(group, self._total_ms)
         self.paused_s = 0.0
 
-        self._fragments.append((self._total_ms, share))
+        self._only_group = group if is_only_group else ()
+        self._fragments.append(
+            (self._total_ms, share if is_only_group else max(share / _ROUNDS_TO_REUNITE, _MIN_SHARE))
+        )
         while round(sum(each for _, each in self._fragments), 9) >= 1:
             self._covered_ms = self._fragments.popleft()[0]
 

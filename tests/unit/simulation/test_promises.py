@@ -42,6 +42,15 @@ def test_lost_training_is_repeated_on_a_slow_link(kind):
 
 
 @pytest.mark.slow
+@simulated
+def test_work_of_peers_that_all_die_during_the_evaluation_of_the_last_is_repeated():
+    events = strike("evaluation", 0, at_s=8.3, for_s=60.0), strike("death", 1, 2, at_s=55.3)
+    run = run_without_violation(*events, duration_s=90.0)
+
+    assert find_leaders(run)[0].model.samples.min() > 0.05
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["weights", "gradients"])
 @pytest.mark.parametrize("pause_s", [20.0, 60.0])
 @simulated
