@@ -227,13 +227,13 @@ class SavedPosition:
             if (text := state["position" if "position" in state else "offsets"]) == "":  # the latter of a sampler
                 return None
             layout, first, done, reached, own_blocks, own_parts, remainders, *unshared = _SAVED.validate_json(text)
-            saved = cls(Position(layout), _unpack(*own_blocks, first), dict(own_parts), dict(remainders))
+            saved = cls(Position(layout), _unpack(own_blocks, first), dict(own_parts), dict(remainders))
             if unshared:
-                saved.unshared = _unpack(*unshared[0], first=first)
+                saved.unshared = _unpack(unshared[0], first)
             for block, sample in [*reached, *own_parts, *remainders]:
                 if layout.block_of(sample) != block or abs(block - first) > _MAX_SAVED_BLOCKS:
                     raise ValueError(f"sample {sample} in block {block}")
-            saved.swarm.add(first, _unpack(*done, first), reached)
+            saved.swarm.add(first, _unpack(done, first), reached)
             return saved
         except (ValueError, TypeError, KeyError, AttributeError, zlib.error) as error:
             raise UserError(f"the saved position is damaged: {type(error).__name__}: {first_line(error)}") from error
@@ -283,7 +283,8 @@ def _pack(blocks: BlockSet) -> tuple[int, str]:
     return start, base64.b64encode(zlib.compress(bits)).decode()
 
 
-def _unpack(start: int, text: str, first: int) -> BlockSet:
+def _unpack(saved: _SavedSet, first: int) -> BlockSet:
+    start, text = saved
     bits = zlib.decompressobj().decompress(base64.b64decode(text, validate=True), _MAX_SAVED_BLOCKS // 8)
     if bits and abs(start - first) > _MAX_SAVED_BLOCKS:
         raise ValueError(f"block {start} is far from block {first}")

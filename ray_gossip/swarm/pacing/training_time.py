@@ -132,8 +132,8 @@ class TrainingTime:
         self,
         group: Collection[int],
         *,
-        share: float,
-        is_only_group: bool,
+        share: float = 1.0,
+        is_only_group: bool = True,
         is_complete: bool,
         present: Callable[[int], object],
     ) -> None:
