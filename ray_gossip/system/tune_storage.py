@@ -21,15 +21,9 @@ def filesystem_for_tune(place: str) -> tuple[Any, str]:
     return fs.PyFileSystem(S3WithoutFolders(s3=fs.S3FileSystem(**options))), path
 
 
-def resolve_filesystem(place: str) -> tuple[Any, str]:
-    """Returns the file system and the path into which Tune turns those."""
-    filesystem, path = filesystem_for_tune(place)
-    return (filesystem, path) if filesystem is not None else tuple(fs.FileSystem.from_uri(path))
-
-
 @fs.FileSystemHandler.register
 class S3WithoutFolders(SimpleNamespace):
-    """Forwards Tune's calls to its attribute `s3`. Stored sweeps pickle this class, so do not rename or move it."""
+    """Forwards Tune's calls to its attribute `s3`."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # pickle asks for such names before it restores `s3`

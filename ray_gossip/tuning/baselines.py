@@ -87,14 +87,12 @@ class Ddp(Baseline):
         return _without(swarm, VARIANT) | {_DDP_OF: swarm.get(VARIANT)}
 
     def swarm_values(self, values: Point, point: Mapping[str, Any]) -> Point:
-        if _DDP_OF in point:
-            return values
-        return _without(values, "swarm.num_peers", "swarm.min_peers", "train.accumulate")  # of an earlier version
+        return values
 
     def config(self, swarm: Config, point: Mapping[str, Any]) -> Config:
         """One peer accumulates the batches of all. Peers with their own data average their gradients instead."""
         has_own_data = swarm.train.loop is not None or swarm.has_skewed_shards
-        if not has_own_data or _DDP_OF not in point:  # a trial of an earlier version goes on as it began
+        if not has_own_data:
             return replace_values(swarm, _ALONE | {"train.accumulate": swarm.train.accumulate * swarm.swarm.num_peers})
 
         kept = {key: getattr(swarm.gossip, key) for key in ("extra_tensors", "max_pause_s", "allreduce_s")}

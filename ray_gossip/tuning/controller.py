@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
-from collections.abc import Callable, Collection
+from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any
 from unittest.mock import patch
 
 from ray.tune.execution.tune_controller import TuneController
 from ray.tune.experiment import Trial
-from ray.tune.stopper import TimeoutStopper
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.driver.placement import WaitForRoom
@@ -20,17 +19,17 @@ from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
 from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.metrics import HOPELESS
 from ray_gossip.tuning.progress import LOG
+from ray_gossip.tuning.stored import SEARCH_STATE_KEY
+from ray_gossip.tuning.trial_generator import TrialGenerator
 
 
 def adjusted_controller(
-    *, new_budget_s: float | None, swarm_of: Callable[[Point], SwarmConfig], unfinished: Collection[str]
+    generator: TrialGenerator, *, swarm_of: Callable[[Point], SwarmConfig]
 ) -> contextlib.AbstractContextManager[Any]:
     """Returns a context within which Tune runs its trials with the controller below.
 
     Args:
-        new_budget_s: replaces the time budget with which a resumed sweep began.
         swarm_of: returns what the trial of a point reserves.
-        unfinished: the ids of the stored trials that must run, even if Tune remembers that they have ended.
     """
     # Tune saves the attributes of its controller, so these are none.
     wait: WaitForRoom | None = None
@@ -39,18 +38,22 @@ def adjusted_controller(
     class Controller(TuneController):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
-            names = ("_actor_force_cleanup_timeout", "_stopper", "_resetting_trials", "_trial_task_failure")
+            names = ("_actor_force_cleanup_timeout", "_resetting_trials", "_trial_task_failure")
             check_patch_targets(self, *names, "_actor_manager.num_live_actors", tested_with=TESTED_RAY)
+            check_patch_targets(TuneController, "setup_experiments", tested_with=TESTED_RAY)
 
             # Tune kills the trials of a stopped sweep after 10 s, whatever TUNE_FORCE_TRIAL_CLEANUP_S says.
             self._actor_force_cleanup_timeout = TRIAL_CLEANUP_S
-            if new_budget_s is not None:
-                self._stopper = TimeoutStopper(new_budget_s)
 
-        def add_trial(self, trial: Trial) -> None:
-            if trial.status == Trial.TERMINATED and trial.trial_id in unfinished:
-                trial = _start_over(trial)
-            super().add_trial(trial)
+        def setup_experiments(self, *args: Any, **kwargs: Any) -> None:
+            """Adds all stored trials before the first step, so that Tune never saves a state that lacks some."""
+            super().setup_experiments(*args, **kwargs)
+            for trial in generator.restore_trials():
+                self.add_trial(trial)
+
+        def __getstate__(self) -> dict[str, Any]:
+            """Returns what Tune writes to its state file, beside the trials."""
+            return {**super().__getstate__(), SEARCH_STATE_KEY: asdict(generator.search_state(self.get_trials()))}
 
         def step(self) -> None:
             """Raises SwarmError if no trial has found room for too long."""
@@ -84,12 +87,3 @@ def adjusted_controller(
                 super()._trial_task_failure(trial, exception)
 
     return patch("ray.tune.tune.TuneController", Controller)
-
-
-def _start_over(trial: Trial) -> Trial:
-    """Returns a pending trial with the same id, name and point, but without results and checkpoints."""
-    # Tune would upload its own copy of the old results, or give the trial another folder beside that copy.
-    shutil.rmtree(trial.local_path, ignore_errors=True)
-    new = trial.reset()
-    new.trial_id = trial.trial_id
-    return new

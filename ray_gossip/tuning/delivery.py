@@ -24,10 +24,7 @@ from ray_gossip.tuning.sweep import SWEEP_FILE
 
 
 class TuneFiles(Callback):
-    """Uploads Tune's own files once more at the end, because Tune only logs an error of its last upload.
-
-    Stored sweeps pickle this class, so do not rename or move it.
-    """
+    """Uploads Tune's own files once more at the end, because Tune only logs an error of its last upload."""
 
     def __init__(self, uri: str) -> None:
         self._uri = uri

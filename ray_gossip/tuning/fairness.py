@@ -25,8 +25,8 @@ def doubt_times(rankings: Sequence[Ranking]) -> Iterator[str]:
     swarms = [each for each in trials if each.kind.is_swarm]
     yield from timing_doubts([each.node_uses for each in trials], compared=[each.node_uses for each in swarms])
 
-    if any(each.counts_evaluations for each in measured):
-        yield "an earlier version began this sweep, so all seconds but DDP's include the evaluations"
+    if num := sum(not each.has_comparable_seconds for each in measured):
+        yield f"the seconds of {num} of {len(measured)} trials include the evaluations, so they are not comparable"
     if shares := [share for each in measured if (share := _core_wait_share(each)) > _MAX_CORE_WAIT_SHARE]:
         yield (
             f"in {len(shares)} of {len(measured)} trials, steps waited for a core, for up to {max(shares):.0%} of the "

@@ -45,7 +45,6 @@ _TEXT_KEYS = ("gossip.steps", "gossip.equal_steps", "emulate.slowdown")  # anoth
 # between, all trials' overviews may get the same colour. So they claim to have begun first.
 _FIRST_OF_ALL = 1.0
 _MAX_NAME_BYTES = 200  # of a folder
-_EventFile = RewritableEventFile  # the name under which stored sweeps have pickled it
 
 
 class _Table:

@@ -9,7 +9,7 @@
 | `merged_test_accuracy`, `merged_test_loss` | the same on the test split, if `data.holdout` gives the others theirs |
 | `bytes_sent` | by all peers until that evaluation; in the last result, also in the final average |
 | `train_s` | seconds from the first local step of any peer until the same moment, without `evaluation_s` |
-| `evaluation_s` | see `swarm_clock.py`; nan in a sweep of an earlier version, whose seconds include the evaluations |
+| `evaluation_s` | see `swarm_clock.py`; nan if `train_s` includes evaluations, and so is not comparable |
 | `core_wait_share` | the share of `train_s` for which steps have waited for a CPU core |
 | `link_missed_rate` | 1 if rounds have stayed far below `emulate.mbit_per_s` |
 | `averaged_bytes` | the size of the model in float32 |
@@ -129,7 +129,6 @@ class Scores:
         before: the metrics of the checkpoint that the trial continues from, if any.
         ddp: set if the trial is the baseline `ddp`.
         clock: that of the trial's measurements.
-        counts_evaluations: the seconds include them, as those of the sweep's earlier trials do.
     """
 
     def __init__(
@@ -140,14 +139,12 @@ class Scores:
         before: Metrics | None = None,
         ddp: DdpCosts | None = None,
         clock: SwarmClock | None = None,
-        counts_evaluations: bool = False,
     ) -> None:
         self._state = state
         self._settings = settings
         self._before = before or {}
         self._ddp = ddp
         self._clock = clock or SwarmClock()
-        self._counts_evaluations = counts_evaluations
         self.has_link_missed_rate = False
         self._target_metrics = {name: self._before.get(name, math.nan) for name in TARGET_METRICS}
 
@@ -176,7 +173,7 @@ class Scores:
             **{name: _none_to_nan((summary or {}).get(name)) for name in METRICS if name.startswith("merged_")},
             "bytes_sent": measured.bytes_sent,
             "train_s": measured.train_s,
-            "evaluation_s": math.nan if self._counts_evaluations else measured.evaluation_s,
+            "evaluation_s": measured.evaluation_s,
             "elapsed_s": self._with_total_costs(now).train_s,
             "compute_s": slowest_compute_s(state) if self._ddp is None else _none_to_nan(self._ddp.compute_s),
             "ddp_step_s": math.nan if self._ddp is None else self._ddp.step_s(state),
@@ -196,7 +193,7 @@ class Scores:
             self._target_metrics = self._settings.target.metrics_after(self._target_metrics, result)
             result |= self._target_metrics
         if self._ddp is not None and local_step:
-            # Its step time gets more exact as it trains, and an earlier version had none.
+            # Its step time gets more exact as it trains.
             result["seconds_to_target"] = measured.train_s * result["steps_to_target"] / local_step
         return result
 
@@ -204,11 +201,10 @@ class Scores:
         if self._ddp is not None:
             return self._ddp.apply_to(measurement, self._state)
         before = self._before
-        train_s = measurement.train_s + (measurement.evaluation_s if self._counts_evaluations else 0.0)
         return replace(
             measurement,
             evaluation_s=measurement.evaluation_s + before.get("evaluation_s", 0.0),
-            train_s=train_s + before.get("elapsed_s", before.get("train_s", 0.0)),
+            train_s=measurement.train_s + before.get("elapsed_s", before.get("train_s", 0.0)),
             bytes_sent=measurement.bytes_sent + int(before.get("bytes_sent", 0)),
         )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
@@ -26,13 +27,14 @@ optuna.logging.set_verbosity(optuna.logging.ERROR)
 class OptunaSearch:
     """Suggests points from the outcomes so far, which may be those of an earlier driver.
 
-    Attributes:
-        num_skipped: suggestions that got no trial. They count towards tune.num_samples, so a small space ends.
+    Args:
+        num_skipped: the suggestions that got no trial, by their contest as JSON. The search adds to them. They count
+            towards tune.num_samples, so a small space ends.
     """
 
-    def __init__(self, sweep: Sweep) -> None:
+    def __init__(self, sweep: Sweep, num_skipped: Counter[str]) -> None:
         self._sweep = sweep
-        self.num_skipped = Counter[Contest]()
+        self._num_skipped = num_skipped
 
     def suggest(self, outcomes: Sequence[Outcome]) -> Point | None:
         """Returns a new point, or None if all studies have ended."""
@@ -49,13 +51,14 @@ class OptunaSearch:
         return [each for each in outcomes if not is_spared(each.point) and self._sweep.contest(each.point) == contest]
 
     def _num_left(self, contest: Contest, trials: Sequence[Outcome]) -> int:
-        return max(0, self._sweep.settings.tune.num_samples - len(trials) - self.num_skipped[contest])
+        return max(0, self._sweep.settings.tune.num_samples - len(trials) - self._num_skipped[json.dumps(contest)])
 
     def _suggest_in(self, contest: Contest, trials: Sequence[Outcome]) -> Point | None:
         sweep = self._sweep
         idle = sweep.idle_values(contest.variant)
         space = {key: each for key, each in sweep.choices_of(contest.variant).items() if key not in idle}
-        study = self._build_study(space, trials, seed=sweep.base.seed + len(trials) + self.num_skipped[contest])
+        num_suggested = len(trials) + self._num_skipped[json.dumps(contest)]
+        study = self._build_study(space, trials, seed=sweep.base.seed + num_suggested)
         known = {sweep.identity(each.point): each for each in trials}
         fixed = idle | dict(contest.condition) | ({} if contest.variant is None else {VARIANT: contest.variant})
 
@@ -71,10 +74,10 @@ class OptunaSearch:
                 continue
             if earlier is None:
                 return point
-            self.num_skipped[contest] += 1
+            self._num_skipped[json.dumps(contest)] += 1
             study.tell(asked, self._objective_values({} if earlier.end == "failed" else earlier.metrics))
 
-        self.num_skipped[contest] += self._num_left(contest, trials)
+        self._num_skipped[json.dumps(contest)] += self._num_left(contest, trials)
         return None
 
     def _build_study(self, space: Space, trials: Sequence[Outcome], *, seed: int) -> optuna.Study:

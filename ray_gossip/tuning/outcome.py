@@ -60,9 +60,9 @@ class Outcome:
         return find_baseline(self.point)
 
     @property
-    def counts_evaluations(self) -> bool:
-        """Whether it has seconds that include the evaluations, as in earlier versions."""
-        return bool(self.metrics.get("train_s")) and math.isnan(self.metrics.get("evaluation_s", math.nan))
+    def has_comparable_seconds(self) -> bool:
+        """Whether its seconds leave out all its evaluations."""
+        return not self.metrics.get("train_s") or not math.isnan(self.metrics.get("evaluation_s", 0.0))
 
     @property
     def has_trained_without_failing(self) -> bool:
@@ -76,13 +76,8 @@ class Outcome:
 
 
 def update_outcome(sweep: Sweep, outcome: Outcome) -> Outcome:
-    """Returns an outcome as this sweep sees it. Its trial may have run in an earlier version, or for another target."""
+    """Returns an outcome as this sweep sees it. Its trial may have run for another target, or in a smaller space."""
     results = [*outcome.history[:-1], outcome.metrics]
-    if outcome.kind.is_calculated and outcome.metrics:
-        # Earlier versions stored the seconds of one peer that did the work of all.
-        unknown = {"train_s": math.nan, "seconds_to_target": math.nan}
-        results = [each if "ddp_step_s" in each else each | unknown for each in results]
-
     target = sweep.settings.target
     if target is not None and outcome.history and not _has_run_for(outcome, sweep):
         costs: Metrics = dict.fromkeys(TARGET_METRICS, math.nan)

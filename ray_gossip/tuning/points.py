@@ -56,7 +56,7 @@ def is_spared(point: Mapping[str, Any]) -> bool:
 
 @dataclass(frozen=True)
 class SearchSpace:
-    """All points that a sweep may try, and the config of each. Stored sweeps pickle the names of its fields.
+    """All points that a sweep may try, and the config of each.
 
     Attributes:
         settings: the whole config, including its `tune` section.

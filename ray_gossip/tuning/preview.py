@@ -52,6 +52,7 @@ def preview_sweep(sweep: Sweep, *, resumed_place: str | None, stream: TextIO) ->
 
 
 def _read_trials(sweep: Sweep, place: str) -> list[Outcome]:
-    from ray_gossip.tuning.session import read_stored_trials  # loads Ray
+    from ray_gossip.tuning.results import read_earlier_attempts  # loads Ray
 
-    return [*read_stored_trials(sweep, escape_uri(place) if is_uri(place) else str(Path(place).absolute())).values()]
+    place = escape_uri(place) if is_uri(place) else str(Path(place).absolute())
+    return [*read_earlier_attempts(sweep, place).outcomes.values()]

@@ -23,9 +23,10 @@ from ray_gossip.tuning.metrics import DIVERGED, DOWNLOAD, user_metric_names
 from ray_gossip.tuning.names import format_point
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.report import write_live_report
-from ray_gossip.tuning.results import build_outcome, trial_failure_cause
+from ray_gossip.tuning.results import build_outcome, failure_cause
 from ray_gossip.tuning.settings import objective_metric_name
-from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, Sweep
+from ray_gossip.tuning.stored import TrialRecord, read_traceback
+from ray_gossip.tuning.sweep import Sweep
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
 
@@ -75,10 +76,10 @@ class Progress(Callback):
             LOG.info("%s is %s", trial, result[DOWNLOAD])
 
     def on_trial_recover(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        LOG.info("%s failed and restarts: %s", trial, trial_failure_cause(trial))
+        LOG.info("%s failed and restarts: %s", trial, failure_cause(read_traceback(trial.local_path)))
 
     def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        cause = trial_failure_cause(trial)
+        cause = failure_cause(read_traceback(trial.local_path))
         first = self._first_with_cause.setdefault(cause, str(trial))
         self._log_end(trial, f"{trial} failed: {cause}" if first == str(trial) else f"{trial} failed as {first} did")
 
@@ -166,12 +167,6 @@ class LiveReport(Callback):
         self._place = place
         self._due_at = -math.inf
 
-    def on_step_begin(self, iteration: int, trials: list[Trial], **info: Any) -> None:
-        # On resuming, Tune copies all JSON files to its staging folder, and would keep copying them back.
-        if trials and self._due_at == -math.inf:
-            for name in (LIVE_REPORT_FILE, REPORT_FILE):
-                Path(trials[0].local_experiment_path, name).unlink(missing_ok=True)
-
     def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
         if (now := time.monotonic()) < self._due_at:
             return
@@ -183,5 +178,14 @@ class LiveReport(Callback):
 
 
 def _latest_outcome(trial: Trial) -> Outcome:
+    record = TrialRecord(
+        name=str(trial),
+        trial_id=trial.trial_id,
+        point=trial.config,
+        status=trial.status,
+        last_result=trial.last_result,
+        num_failures=trial.num_failures,
+        traceback=read_traceback(trial.local_path) if trial.status == Trial.ERROR else "",
+    )
     results = [trial.last_result] if "local_step" in trial.last_result else []
-    return replace(build_outcome(trial, results), history=[])
+    return replace(build_outcome(record, results), history=[])

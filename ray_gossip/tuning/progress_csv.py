@@ -1,7 +1,4 @@
-"""Writes a trial's `progress.csv`.
-
-Stored sweeps pickle `ProgressCsv`, so do not rename or move it.
-"""
+"""Writes a trial's `progress.csv`."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from ray.tune.experiment import Trial
 from ray.tune.logger import CSVLoggerCallback
 from ray.tune.result import EXPR_PROGRESS_FILE
 
-from ray_gossip.tuning import earlier
+from ray_gossip.tuning.stored import read_trial_results
 
 
 class ProgressCsv(CSVLoggerCallback):
@@ -33,9 +30,9 @@ class ProgressCsv(CSVLoggerCallback):
         is_complete = result.keys() - {"config"} <= columns.keys()
         rows: Iterable[dict[str, Any]] = [result]
         if not is_complete:
-            names = (name for row in earlier.read_trial_results(str(folder.parent), folder.name) for name in row)
+            names = (name for row in read_trial_results(str(folder.parent), folder.name) for name in row)
             columns = self._columns[trial.trial_id] = {name: None for name in names if name != "config"}
-            rows = earlier.read_trial_results(str(folder.parent), folder.name)
+            rows = read_trial_results(str(folder.parent), folder.name)
         mode = "a" if is_complete else "w"
         with (folder / EXPR_PROGRESS_FILE).open(mode, newline="", encoding="utf-8", errors="backslashreplace") as file:
             writer = csv.DictWriter(file, columns, extrasaction="ignore")

@@ -17,6 +17,7 @@ from typing import Any
 from ray_gossip import config as configs
 from ray_gossip.config.loading import dump_changes
 from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing, to_masked_printable_line
+from ray_gossip.migrations.sweeps import upgrade_metrics, upgrade_point
 from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
@@ -79,8 +80,6 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     from ray_gossip.tuning.hparams import write_final_rows, write_first_screen  # loads Ray
     from ray_gossip.tuning.plots import draw_cards, draw_plots  # loads matplotlib
 
-    # Sweeps of earlier versions have stored their points with the secrets.
-    outcomes = [replace(each, point=sweep.mask_secrets_in_point(each.point)) for each in outcomes]
     sweep = sweep.with_masked_secrets()
     rankings = rank_conditions(sweep, outcomes)
     verdict = build_verdict(sweep, rankings)
@@ -254,6 +253,7 @@ def _outcome_as_json(outcome: Outcome) -> dict[str, Any]:
 
 
 def _outcome_from_json(stored: dict[str, Any]) -> Outcome:
-    point = {key: list_to_tuple(value) for key, value in stored["values"].items()}
+    point = {key: list_to_tuple(value) for key, value in upgrade_point(stored["values"]).items()}
     metrics = {name: math.nan if value is None else value for name, value in stored["metrics"].items()}
+    metrics = upgrade_metrics(metrics, point) if metrics else {}
     return Outcome(stored["trial"], point, stored["end"], metrics, [], stored["cause"], stored["num_failures"])

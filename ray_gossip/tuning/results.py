@@ -1,4 +1,4 @@
-"""Reads the outcomes of trials from Tune's objects and files."""
+"""Reads the outcomes of trials from Tune's records and files."""
 
 from __future__ import annotations
 
@@ -6,47 +6,66 @@ import json
 import math
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
-from pathlib import Path
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ray.tune import ExperimentAnalysis
 from ray.tune.experiment import Trial
 
 from ray_gossip.errors import to_masked_printable_line
-from ray_gossip.system.tune_storage import filesystem_for_tune
+from ray_gossip.system import storage
 from ray_gossip.tuning.baselines import Point
-from ray_gossip.tuning.earlier import read_trial_results
 from ray_gossip.tuning.hardware import decode_node_uses
 from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, HOPELESS, METRICS, NODES, Metrics, user_metric_names
-from ray_gossip.tuning.outcome import End, Outcome
+from ray_gossip.tuning.outcome import End, Outcome, update_outcome
 from ray_gossip.tuning.space import list_to_tuple
+from ray_gossip.tuning.stored import SearchState, TrialRecord, read_trial_results, read_tune_state
+from ray_gossip.tuning.sweep import Sweep
 
 
-def read_outcomes(place: str, *, will_resume: bool = False) -> dict[str, Outcome]:
-    """Returns all trials that were started, by their id and sorted by name, or none if Tune has not written any.
+@dataclass(frozen=True)
+class EarlierAttempts:
+    """What a sweep has done before it is resumed.
 
-    Args:
-        will_resume: exactly the trials that a resume will continue or restart count as unfinished.
+    Attributes:
+        outcomes: by trial id, without secrets and histories. Exactly the trials that a resume runs are unfinished.
     """
-    filesystem, path = filesystem_for_tune(place)
-    try:
-        analysis = ExperimentAnalysis(path, storage_filesystem=filesystem)
-    except ValueError:
-        return {}
 
-    outcomes = {}
-    for trial in sorted(analysis.trials, key=str):
-        outcome = build_outcome(trial, read_trial_results(place, str(trial)))
-        if _has_lost_results(trial, outcome) or (will_resume and trial.status != Trial.TERMINATED):
-            outcome = replace(outcome, end="unfinished")
-        elif will_resume and outcome.end == "unfinished":
-            outcome = replace(outcome, end="stopped_early")
-        outcomes[trial.trial_id] = outcome
-    return outcomes
+    records: list[TrialRecord] = field(default_factory=list)
+    outcomes: dict[str, Outcome] = field(default_factory=dict)
+    state: SearchState = field(default_factory=SearchState)
 
 
-def _has_lost_results(trial: Trial, outcome: Outcome) -> bool:
+def read_earlier_attempts(sweep: Sweep, place: str) -> EarlierAttempts:
+    """Reads the sweep in `place`, which is about to resume as `sweep`. Raises ConfigError."""
+    with storage.reraise_as_config_error(f"--resume: cannot read the trials in {place}"):
+        records, state = read_tune_state(place)
+        outcomes = {record.trial_id: _read_outcome_for_resume(sweep, place, record) for record in records}
+    return EarlierAttempts(records, outcomes, state)
+
+
+def _read_outcome_for_resume(sweep: Sweep, place: str, trial: TrialRecord) -> Outcome:
+    outcome = _read_outcome(place, trial)
+    if trial.status != Trial.TERMINATED:  # also a failed trial runs again
+        outcome = replace(outcome, end="unfinished")
+    elif "finished" not in trial.last_result:  # the time budget has ended it before its first result
+        outcome = replace(outcome, end="stopped_early")
+
+    outcome = update_outcome(sweep, outcome)
+    return replace(outcome, point=sweep.mask_secrets_in_point(outcome.point), history=[])
+
+
+def read_outcomes(place: str) -> list[Outcome]:
+    """Returns all trials that were started, sorted by name. Raises OSError."""
+    records, _ = read_tune_state(place)
+    return [_read_outcome(place, record) for record in records]
+
+
+def _read_outcome(place: str, trial: TrialRecord) -> Outcome:
+    outcome = build_outcome(trial, read_trial_results(place, trial.name))
+    return replace(outcome, end="unfinished") if _has_lost_results(trial, outcome) else outcome
+
+
+def _has_lost_results(trial: TrialRecord, outcome: Outcome) -> bool:
     """Returns whether a trial has ended, but its folder was deleted, or has never got its last result."""
     has_ended = trial.status == Trial.TERMINATED and "finished" in trial.last_result
     return has_ended and trial.last_result["finished"] != outcome.metrics.get("finished")
@@ -65,7 +84,7 @@ def end_after(result: Mapping[str, Any]) -> End:
     return "finished" if result.get("finished") else "stopped_early"
 
 
-def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
+def build_outcome(trial: TrialRecord, results: Iterable[dict[str, Any]]) -> Outcome:
     """Returns the outcome of a trial with these results."""
     nodes, digests = "[]", "{}"
     history: list[Metrics] = []
@@ -80,12 +99,12 @@ def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
         nodes = row.get(NODES, nodes)
         digests = row.get(DIGESTS, digests)
     return Outcome(
-        name=str(trial),
-        point=_with_tuples(trial.config),
+        name=trial.name,
+        point=_with_tuples(trial.point),
         end=_trial_end_state(trial),
         metrics=history[-1] if history else {},
         history=history,
-        cause=trial_failure_cause(trial) if trial.status == Trial.ERROR else trial.last_result.get(DIVERGED, ""),
+        cause=failure_cause(trial.traceback) if trial.status == Trial.ERROR else trial.last_result.get(DIVERGED, ""),
         num_failures=trial.num_failures,
         node_uses=decode_node_uses(nodes),
         digests=json.loads(digests),
@@ -97,7 +116,7 @@ def _with_tuples(point: Point) -> Point:
     return {key: list_to_tuple(value) for key, value in point.items()}
 
 
-def _trial_end_state(trial: Trial) -> End:
+def _trial_end_state(trial: TrialRecord) -> End:
     if trial.status == Trial.ERROR:
         return "failed"
     # Tune also marks a pending trial as terminated when the time budget runs out
@@ -106,9 +125,7 @@ def _trial_end_state(trial: Trial) -> End:
     return end_after(trial.last_result)
 
 
-def trial_failure_cause(trial: Trial) -> str:
-    """Returns why a trial failed: the last exception in the traceback that Tune stored."""
-    files = [Path(trial.local_path) / "error.txt"] if trial.local_path else []
-    texts = [file.read_text() for file in files if file.is_file()] or [trial.get_error() or ""]
-    lines = [line.strip() for line in texts[-1].splitlines() if re.match(r"[\w.]+(Error|Exception|Exit)\b", line)]
+def failure_cause(traceback: str) -> str:
+    """Returns why a trial failed: the last exception in its traceback."""
+    lines = [line.strip() for line in traceback.splitlines() if re.match(r"[\w.]+(Error|Exception|Exit)\b", line)]
     return to_masked_printable_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"

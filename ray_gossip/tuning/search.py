@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import math
-import pickle
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from ray import tune
@@ -21,14 +18,10 @@ from ray.tune.schedulers import (
     PopulationBasedTraining,
     TrialScheduler,
 )
-from ray.tune.search import Searcher, SearchGenerator
+from ray.tune.search import Searcher
 
-from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
-from ray_gossip.system import storage
 from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
-from ray_gossip.system.tune_storage import resolve_filesystem
-from ray_gossip.tuning import earlier
 from ray_gossip.tuning.baselines import VARIANT, Point
 from ray_gossip.tuning.metrics import ERROR_TEXT, HOPELESS, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time
@@ -45,6 +38,7 @@ from ray_gossip.tuning.progress import LOG
 from ray_gossip.tuning.results import end_after, select_metrics
 from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution
+from ray_gossip.tuning.stored import read_trial_results
 from ray_gossip.tuning.sweep import Sweep
 
 if TYPE_CHECKING:
@@ -53,38 +47,47 @@ if TYPE_CHECKING:
 _MAX_ATTEMPTS = 100  # to perturb values such that they are valid together
 
 
-class Points(Searcher):
+class Points:
     """Suggests a list of points in order, then Optuna's, and at last those that `planning.py` derives from results.
 
     Args:
-        stored: the trials of a resumed sweep, by their id. They count only once Tune has restored them too.
-            Those that have run out of time are repeated.
+        stored: the trials of a resumed sweep, by their id. Those that have run out of time are repeated.
+        num_skipped: see `OptunaSearch`.
     """
 
-    def __init__(self, sweep: Sweep, points: list[Point], stored: Mapping[str, Outcome] | None = None) -> None:
-        super().__init__()
+    def __init__(
+        self,
+        sweep: Sweep,
+        points: list[Point],
+        stored: Mapping[str, Outcome] | None = None,
+        *,
+        num_skipped: Mapping[str, int] | None = None,
+    ) -> None:
+        self.num_skipped = Counter(num_skipped or {})
         self._sweep = sweep
         self._points = points
-        self._stored = {key: each for key, each in (stored or {}).items() if not has_run_out_of_time(sweep, each)}
+        self._outcomes = {key: each for key, each in (stored or {}).items() if not has_run_out_of_time(sweep, each)}
+        self._is_resumed = bool(self._outcomes)
         self._left = first_points(sweep, points)
-        self._outcomes: dict[str, Outcome] = {}  # by trial id
+        if self._is_resumed:
+            self._left = untried_points(sweep, self._left, [*self._outcomes.values()])
         self._is_waiting = False  # no point can follow until another trial has ended
 
         self._optuna: OptunaSearch | None = None
         if sweep.settings.tune.searcher == "optuna":
             from ray_gossip.tuning import optuna_search
 
-            self._optuna = optuna_search.OptunaSearch(sweep)
+            self._optuna = optuna_search.OptunaSearch(sweep, self.num_skipped)
 
     def suggest(self, trial_id: str) -> Any:
-        """Returns a point, or None if Tune should ask again later."""
+        """Returns a point, or None if Tune should ask again later, or `Searcher.FINISHED`."""
         outcomes = [*self._outcomes.values()]
         num_running = sum(each.end == "unfinished" for each in outcomes)
         if self._is_waiting or num_running >= (self._sweep.settings.max_concurrent or math.inf):
             return None
 
         self._left = self._left or self._plan_next_points(outcomes)
-        if self._left and not self._stored and have_all_failed_alike(outcomes):
+        if self._left and not self._is_resumed and have_all_failed_alike(outcomes):
             self._left.sort(key=lambda point: -count_untried_values(self._sweep, point, outcomes))
             if not self._has_untried_values(outcomes):
                 return self._give_up() if not num_running else None
@@ -115,7 +118,7 @@ class Points(Searcher):
 
     def count_remaining(self) -> int:
         """Returns about how many trials have not ended yet. The repeats depend on results that are still to come."""
-        outcomes = [*(self._outcomes or self._stored).values()]
+        outcomes = [*self._outcomes.values()]
         num_trials = estimate_num_trials(self._sweep, self._points, outcomes)
         if self._optuna is not None:
             num_trials += self._optuna.count_remaining(outcomes)
@@ -136,57 +139,6 @@ class Points(Searcher):
                 outcome, end=end_after(result or {}), metrics=select_metrics(result or {})
             )
         self._is_waiting = False
-
-    def set_search_properties(self, metric: str | None, mode: str | None, config: Any, **spec: Any) -> bool:
-        return True
-
-    def save(self, checkpoint_path: str) -> None:
-        """Saves only what the trials do not tell."""
-        Path(checkpoint_path).write_bytes(pickle.dumps({} if self._optuna is None else self._optuna.num_skipped))
-
-    def restore(self, checkpoint_path: str) -> None:
-        self._outcomes = dict(self._stored)
-        self._left = untried_points(self._sweep, self._left, [*self._stored.values()])
-        if self._optuna is not None:
-            saved = pickle.loads(Path(checkpoint_path).read_bytes())  # noqa: S301  # by this sweep's own driver
-            self._optuna.num_skipped.update(saved if isinstance(saved, dict) else {})  # earlier versions saved a tuple
-
-
-class TrialGenerator(SearchGenerator):
-    """Lets a resumed sweep start further trials. Tune would restore its end, its number of trials and its folder.
-
-    Args:
-        place: the sweep's folder, or a URI.
-        has_new_budget: the resume has changed `tune.time_budget_s`.
-    """
-
-    def __init__(self, searcher: Points, place: str, *, has_new_budget: bool = False) -> None:
-        super().__init__(searcher)
-        # Not in `set_state`: after an error there, Tune would start the sweep from its beginning.
-        check_patch_targets(self, "_finished", "_total_samples", "_experiment", tested_with=TESTED_RAY)
-        self._place = place
-        self._has_new_budget = has_new_budget
-        self._is_out_of_time = False
-
-    def set_finished(self) -> None:
-        """Tune calls this when `tune.time_budget_s` is used up."""
-        self._is_out_of_time = True
-        super().set_finished()
-
-    def get_state(self) -> dict[str, Any]:
-        return {**super().get_state(), "is_out_of_time": self._is_out_of_time}
-
-    def set_state(self, state: dict[str, Any]) -> None:
-        super().set_state(state)
-        self._total_samples = UNLIMITED
-        self._finished = self._is_out_of_time = state.get("is_out_of_time", False) and not self._has_new_budget
-        if self._is_out_of_time:
-            LOG.info("tune.time_budget_s is used up, so no further trial starts: resume with another value")
-
-        location = self._experiment.spec["storage"]
-        location.storage_filesystem, path = resolve_filesystem(self._place)
-        location.storage_fs_path = storage.dirname(path)
-        location.experiment_dir_name = storage.basename(path)
 
 
 def build_scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> TrialScheduler:
@@ -277,7 +229,7 @@ def _softsign(value: float) -> float:
 
 
 class _Remembering(_Sparing):
-    """A scheduler mixin that replays earlier results, because Tune does not restore a scheduler's state.
+    """A scheduler mixin that replays the stored results of a trial, because each resume has a new scheduler.
 
     Otherwise a resumed sweep would compare trials again, such as one at step 6,000 with one at step 14,000.
     """
@@ -289,7 +241,7 @@ class _Remembering(_Sparing):
 
     def on_trial_add(self, controller: Any, trial: Trial) -> None:
         super().on_trial_add(controller, trial)  # type: ignore[misc]
-        for result in earlier.read_trial_results(self._place, str(trial)):
+        for result in read_trial_results(self._place, str(trial)):
             self.on_trial_result(controller, trial, result)  # its decisions were already applied
 
 
@@ -336,9 +288,7 @@ class _Population(_Sparing, PopulationBasedTraining):
         self._num_at_once = num_at_once
 
     def on_trial_add(self, controller: Any, trial: Trial) -> None:
-        # Tune uses the controller only to reject searchers, because an adaptive one would learn from outdated values.
-        # Ours is a fixed list of points.
-        super().on_trial_add(SimpleNamespace(search_alg=None), trial)
+        super().on_trial_add(controller, trial)
         checkpoint = trial.latest_checkpoint_result
         if checkpoint is not None:  # after a failure or an interruption, its turn starts at the checkpoint
             turn = self._trial_state[trial]

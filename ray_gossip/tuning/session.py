@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import signal
 import sys
 import time
 import warnings
 from collections.abc import Iterator
-from dataclasses import replace
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, TextIO
 
 from ray import tune
-from ray.tune.execution.tune_controller import TuneController
-from ray.tune.experiment import Trial
 from ray.tune.logger import JsonLoggerCallback
 
 from ray_gossip.config.loading import with_absolute_paths
@@ -26,7 +21,7 @@ from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.driver.node_checks import check_storage
 from ray_gossip.driver.preflight import check_cluster_capacity, raise_first_fatal_finding
 from ray_gossip.driver.resources import num_swarms_that_fit
-from ray_gossip.errors import ConfigError, to_masked_printable_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
@@ -35,27 +30,27 @@ from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
 from ray_gossip.system.mirror import LAST_UPLOAD_S
 from ray_gossip.system.outages import PROCESS_PATIENCE
-from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
 from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.baselines import Point
+from ray_gossip.tuning.checkpoint_cleaner import CheckpointCleaner
 from ray_gossip.tuning.controller import adjusted_controller
 from ray_gossip.tuning.delivery import TuneFiles, local_output_folder, update_trackers
-from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.fairness import describe_use_of_test_split, find_handicaps
 from ray_gossip.tuning.hparams import HParamsLogger
-from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time, update_outcome
+from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, set_report_aside, write_live_report, write_report
 from ray_gossip.tuning.report_text import print_report
-from ray_gossip.tuning.results import read_outcomes
-from ray_gossip.tuning.search import Points, TrialGenerator, build_scheduler
-from ray_gossip.tuning.spent import Spent
+from ray_gossip.tuning.results import EarlierAttempts, read_earlier_attempts, read_outcomes
+from ray_gossip.tuning.search import Points, build_scheduler
+from ray_gossip.tuning.stored import RestoreLogs
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, SWEEP_FILE, Sweep, load_saved_sweep
 from ray_gossip.tuning.trial import SwarmTrial, resources
+from ray_gossip.tuning.trial_generator import TrialGenerator
 
 _NUM_CHECKPOINTS = 4  # per trial
 _WORK_KEYS = (  # besides `train.local_steps`, these change the samples of a trial
@@ -91,7 +86,8 @@ def run_sweep(
         connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
-        stored = read_stored_trials(sweep, place) if resume else {}
+        earlier = read_earlier_attempts(sweep, place) if resume else EarlierAttempts()
+        stored = earlier.outcomes
         # Only the trials get the secrets: Tune saves all else that it is given.
         masked = sweep.with_masked_secrets()
         points, skipped = masked.sample_points([each.point for each in stored.values()])
@@ -101,9 +97,7 @@ def run_sweep(
             stack.enter_context(lock_run_dir(folder))
         check_storage(place)
         saved = load_saved_sweep(place) if resume else None
-        budget_s = sweep.settings.tune.time_budget_s
-        new_budget_s = budget_s if saved and saved.settings.tune.time_budget_s != budget_s else None
-        searcher = Points(masked, points, stored)
+        searcher = Points(masked, points, stored, num_skipped=earlier.state.num_skipped)
         has_new_config = saved is None or saved.dump() != sweep.dump()
         if saved is not None and (has_new_config or searcher.count_remaining()):
             with storage.reraise_as_config_error(f"--resume: cannot keep the earlier report in {place}"):
@@ -114,15 +108,10 @@ def run_sweep(
 
         # An autoscaler sees only the trials that are pending, and Tune's default for a searcher is one.
         set_default_env_vars({"TUNE_MAX_PENDING_TRIALS_PG": str(sweep.settings.max_concurrent or 1)})
-        tune_config = _build_tune_config(masked, searcher, points, place, has_new_budget=new_budget_s is not None)
-        callbacks = _build_callbacks(masked, searcher, stored, place)
-        trainable = _build_trainable(
-            sweep, place, counts_evaluations=any(each.counts_evaluations for each in stored.values())
-        )
-        if resume:
-            tuner = _restore_tuner(trainable, tune_config, callbacks, place)
-        else:
-            tuner = _build_tuner(sweep, trainable, tune_config, callbacks, place)
+        time_left_s = _time_left_s(sweep, saved, earlier)
+        generator = TrialGenerator(searcher, place=place, earlier=earlier, time_left_s=time_left_s)
+        tune_config = _build_tune_config(masked, generator, points, place, time_left_s=time_left_s)
+        tuner = _build_tuner(sweep, tune_config, _build_callbacks(masked, searcher, stored, place), place)
 
         remarks = [*find_handicaps(masked, points), *describe_use_of_test_split(masked)]
         skipped += [Notice.create(text, code="sweep_settings") for text in remarks]
@@ -137,17 +126,17 @@ def run_sweep(
         LOG.info(plan)
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
         LOG.info("%s; %s", _describe_capacity(sweep, points), watch)
+        if time_left_s is not None and time_left_s <= 0:
+            LOG.info("tune.time_budget_s is used up, so no further trial starts: resume with another value")
+            generator.set_finished()
+
         interrupt = _GracefulInterrupt()
-        controller = adjusted_controller(
-            new_budget_s=new_budget_s,
-            swarm_of=lambda point: sweep.config(point).swarm,
-            unfinished={trial_id for trial_id, each in stored.items() if each.end == "unfinished"},
-        )
+        controller = adjusted_controller(generator, swarm_of=lambda point: sweep.config(point).swarm)
         with interrupt, controller, warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
-            outcomes = [*read_outcomes(place).values()]
+            outcomes = read_outcomes(place)
             report = write_report(sweep, outcomes, place=place, folder=folder)
     storage.remove(place, LIVE_REPORT_FILE)
     print_report(report, stream=stream)
@@ -157,52 +146,32 @@ def run_sweep(
     return report
 
 
-def read_stored_trials(sweep: Sweep, place: str) -> dict[str, Outcome]:
-    """Returns the trials of a sweep that is about to resume, by their id, without their secrets and histories."""
-    with storage.reraise_as_config_error(f"--resume: cannot read the trials in {place}"):
-        check_saved_state(place)
-        stored = read_outcomes(place, will_resume=True)
-    outcomes = {key: update_outcome(sweep, each) for key, each in stored.items()}
-    return {
-        key: replace(each, point=sweep.mask_secrets_in_point(each.point), history=[]) for key, each in outcomes.items()
-    }
-
-
-def check_saved_state(place: str) -> None:
-    """Raises ConfigError if Tune's latest state file is damaged, because Tune would restart the whole sweep."""
-    files = sorted(
-        name for name in storage.list_entries(place) if fnmatch(name, TuneController.CKPT_FILE_TMPL.format("*"))
-    )
-    try:
-        if files:
-            json.loads(storage.read(place, files[-1]))
-    except ValueError:
-        fix = f"remove it to resume from {files[-2]}" if files[1:] else "start a new sweep in another folder"
-        raise ConfigError(f"{storage.join_path(place, files[-1])} is truncated or damaged: {fix}") from None
+def _time_left_s(sweep: Sweep, saved: Sweep | None, earlier: EarlierAttempts) -> float | None:
+    """Returns how long this attempt may take. A budget limits all attempts together, and a new one counts from now."""
+    budget_s = sweep.settings.tune.time_budget_s
+    has_same_budget = saved is not None and saved.settings.tune.time_budget_s == budget_s
+    if has_same_budget and earlier.state.time_left_s is not None:
+        return earlier.state.time_left_s
+    return budget_s
 
 
 def _build_tune_config(
-    sweep: Sweep, searcher: Points, points: list[Point], place: str, *, has_new_budget: bool
+    sweep: Sweep, generator: TrialGenerator, points: list[Point], place: str, *, time_left_s: float | None
 ) -> tune.TuneConfig:
     num_at_once = min(_concurrent_trial_counts(sweep, points))
     return tune.TuneConfig(
-        search_alg=TrialGenerator(searcher, place, has_new_budget=has_new_budget),
+        search_alg=generator,
         scheduler=build_scheduler(sweep, max_steps=_max_local_steps(sweep), num_at_once=num_at_once, place=place),
-        num_samples=UNLIMITED,  # the searcher ends the sweep
-        time_budget_s=sweep.settings.tune.time_budget_s,
+        time_budget_s=None if time_left_s is None else max(time_left_s, 0.001),  # for Tune, 0 is no limit
         # A process that waits for its next trial is not told to stop, so a stopped trial's swarm would train on.
         reuse_actors=sweep.settings.tune.scheduler == "none",
-        trial_name_creator=_name,
-        trial_dirname_creator=_name,
     )
 
 
-def _build_tuner(
-    sweep: Sweep, trainable: Any, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str
-) -> tune.Tuner:
+def _build_tuner(sweep: Sweep, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str) -> tune.Tuner:
     filesystem, path = filesystem_for_tune(place)
     return tune.Tuner(
-        trainable,
+        _build_trainable(sweep, place),
         tune_config=tune_config,
         run_config=tune.RunConfig(
             name=storage.basename(place),
@@ -217,29 +186,12 @@ def _build_tuner(
     )
 
 
-def _restore_tuner(
-    trainable: Any, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str
-) -> tune.Tuner:
-    """Restores the Tuner with a new searcher, a new scheduler and new callbacks.
-
-    The stored ones know the config and the folder with which the sweep began. In a copy, they would delete the
-    original's files.
-    """
-    filesystem, path = filesystem_for_tune(place)
-    tuner = tune.Tuner.restore(path, trainable, resume_errored=True, storage_filesystem=filesystem)
-    check_patch_targets(tuner, "_local_tuner._tune_config", tested_with=TESTED_RAY)
-    restored = tuner._local_tuner
-    restored.get_run_config().callbacks = callbacks
-    restored._tune_config = tune_config
-    return tuner
-
-
 def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome], place: str) -> list[tune.Callback]:
     return [
         Progress(sweep, searcher.count_remaining),
-        Spent(place),
+        CheckpointCleaner(place),
         LiveReport(sweep, place, stored),
-        EarlierResults(place),
+        RestoreLogs(place),
         HParamsLogger(sweep, place),
         JsonLoggerCallback(),
         ProgressCsv(),
@@ -247,19 +199,12 @@ def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome],
     ]
 
 
-def _build_trainable(sweep: Sweep, place: str, *, counts_evaluations: bool) -> Any:
+def _build_trainable(sweep: Sweep, place: str) -> Any:
     modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
     sweep = Sweep(sweep.settings, with_absolute_paths(sweep.base), sweep.space)  # a trial has its node's current folder
     environment = tracker_environment(sweep.base.tracking)
     return tune.with_resources(
-        tune.with_parameters(
-            SwarmTrial,
-            sweep=sweep,
-            place=place,
-            modules=modules,
-            environment=environment,
-            counts_evaluations=counts_evaluations,
-        ),
+        tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules, environment=environment),
         lambda point: resources(sweep.config(point)),
     )
 
@@ -281,14 +226,6 @@ def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
 def _concurrent_trial_counts(sweep: Sweep, points: list[Point]) -> set[int]:
     """Returns how many trials fit at once for each swarm size: at least one, because the cluster may still grow."""
     return {max(1, num_swarms_that_fit(swarm, live_node_resources())) for swarm in sweep.distinct_swarm_configs(points)}
-
-
-def _name(trial: Trial) -> str:
-    """Returns a name such as trial-007, which is short because TensorBoard shows it with each curve.
-
-    Stored sweeps pickle this function by its name and module, so do not rename or move it.
-    """
-    return f"trial-{int(trial.experiment_tag.partition('_')[0]):03d}"
 
 
 def _max_local_steps(sweep: Sweep) -> int:

@@ -139,9 +139,6 @@ class TuneConfig(Section):
     left. A trial that has diverged never restarts. After an error of its config or a lack of memory, only --resume
     restarts it."""
 
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        super().__setstate__({**state, "__dict__": WITHOUT_REPEATS | state["__dict__"]})
-
     @field_validator("objectives", "baselines", mode="before")
     @classmethod
     def _as_tuple(cls, value: Any) -> Any:

@@ -36,7 +36,7 @@ _MIN_TRIALS_FACTOR = 3  # scheduler=auto stops trials early only if there are th
 
 @dataclass(frozen=True)
 class Sweep(SearchSpace):
-    """A search space as it is stored and resumed. Stored sweeps pickle this class, so do not rename or move it."""
+    """A search space as it is stored and resumed."""
 
     def sample_points(self, earlier: Sequence[Point] = ()) -> tuple[list[Point], list[Notice]]:
         """Returns the points to try, and notices about them; see `sampling.py`."""

@@ -29,26 +29,27 @@ from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_
 from ray_gossip.driver.run import Run
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, RayGossipError, to_masked_printable_line
 from ray_gossip.events.records import Notice
+from ray_gossip.migrations.sweeps import upgrade_metrics
 from ray_gossip.system import storage
 from ray_gossip.system.environment import TRIAL_CLEANUP_S
 from ray_gossip.system.mirror import Mirror
 from ray_gossip.system.outages import Patience
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.telemetry.run_log import MODEL_FILES
-from ray_gossip.tuning import earlier
 from ray_gossip.tuning.baselines import find_baseline
 from ray_gossip.tuning.hardware import encode_node_uses
 from ray_gossip.tuning.measurements import Measurement, Measurements, latest_step_measured_by_all, measure_now
 from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, DOWNLOAD, ERROR_TEXT, HOPELESS, NODES, Metrics, Scores
 from ray_gossip.tuning.settings import STOPPING
+from ray_gossip.tuning.stored import read_trial_results
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Target
 from ray_gossip.tuning.work import encode_digests
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 2.0, 10.0  # the time between two results, for a new trial and for an old one
-_SNAPSHOT, _METRICS = "swarm.pt", "metrics.json"  # the files of a Tune checkpoint
+_SNAPSHOT_FILE, METRICS_FILE = "swarm.pt", "metrics.json"  # the files of a Tune checkpoint
 _FROM_SCRATCH = ResumePoint()
-_RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "elapsed_s", "evaluation_s")
+_RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "elapsed_s")
 
 
 class SwarmTrial(tune.Trainable):
@@ -67,7 +68,6 @@ class SwarmTrial(tune.Trainable):
         place: str,
         modules: list[str],
         environment: dict[str, str] | None = None,
-        counts_evaluations: bool = False,
     ) -> None:
         """Prepares the trial. The swarm starts in the first `step`.
 
@@ -76,7 +76,6 @@ class SwarmTrial(tune.Trainable):
             place: the sweep's folder, or a URI.
             modules: the module search path of the sweep's driver, e.g. for `model.factory`.
             environment: that driver's variables for the trackers.
-            counts_evaluations: see `Scores`.
         """
         sys.path += [folder for folder in modules if folder not in sys.path]
         os.environ.update(environment or {})
@@ -84,7 +83,6 @@ class SwarmTrial(tune.Trainable):
         self._settings = sweep.settings
         self._tune = sweep.settings.tune
         self._place = place
-        self._counts_evaluations = counts_evaluations
         self._prepare(config)
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
@@ -112,7 +110,7 @@ class SwarmTrial(tune.Trainable):
         sweep, place = self._sweep, self._place
         self._folder_name = Path(self.logdir).name
         self._run_dir = Path(place, self._folder_name)  # for a URI, `_start_run` replaces it with a local copy
-        # A trial keeps its checkpoints in its own folder, where `Spent` removes them.
+        # A trial keeps its checkpoints in its own folder, where `CheckpointCleaner` removes them.
         own_config = replace_values(sweep.config(point), {"checkpoint.place": None})
         if own_config.tracking.to and own_config.tracking.group is None:
             own_config = replace_values(own_config, {"tracking.group": storage.basename(place)})
@@ -126,14 +124,14 @@ class SwarmTrial(tune.Trainable):
 
     def load_checkpoint(self, checkpoint: Any) -> None:
         """Makes the swarm start from the files that `save_checkpoint` wrote."""
-        self._start = Path(checkpoint, _SNAPSHOT).read_bytes()
-        self._metrics = json.loads(Path(checkpoint, _METRICS).read_bytes())
+        self._start = Path(checkpoint, _SNAPSHOT_FILE).read_bytes()
+        self._metrics = upgrade_metrics(json.loads(Path(checkpoint, METRICS_FILE).read_bytes()), self.config)
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:
         """Saves a snapshot from which any trial can continue. The swarm keeps training."""
         assert self._run is not None
-        Path(checkpoint_dir, _SNAPSHOT).write_bytes(self._run.snapshot())
-        Path(checkpoint_dir, _METRICS).write_text(json.dumps(self._metrics))
+        Path(checkpoint_dir, _SNAPSHOT_FILE).write_bytes(self._run.snapshot())
+        Path(checkpoint_dir, METRICS_FILE).write_text(json.dumps(self._metrics))
 
     def step(self) -> dict[str, Any]:
         if self._error is not None:
@@ -232,19 +230,12 @@ class SwarmTrial(tune.Trainable):
         self._start = None
         self._began_at = time.monotonic()
         if before.manifest is not None:
-            results = earlier.read_trial_results(self._place, self._folder_name)
+            results = read_trial_results(self._place, self._folder_name)
             self._metrics = metrics_of_earlier_attempts(results, self._settings.target, before.manifest.wall_time)
         self._local_step = int(self._metrics.get("local_step", 0))
         metric = self._settings.score.of_peers if self._settings.user_objectives else None
         self._joined = Measurements(run.state, metric)
-        self._scores = Scores(
-            run.state,
-            self._settings,
-            before=self._metrics,
-            ddp=self._ddp,
-            clock=self._joined.clock,
-            counts_evaluations=self._counts_evaluations,
-        )
+        self._scores = Scores(run.state, self._settings, before=self._metrics, ddp=self._ddp, clock=self._joined.clock)
         self._measurements = self._train_and_measure(run)
         return run
 
@@ -294,6 +285,8 @@ def metrics_of_earlier_attempts(results: Iterable[dict[str, Any]], target: Targe
         if finite.get("local_step", 0) < restored.get("local_step", 0):  # that attempt began from scratch
             restored = {}
         restored |= {key: finite[key] for key in _RESTORED_METRICS if key in finite}
+        if "evaluation_s" in result:  # also nan, which marks the seconds as not comparable
+            restored["evaluation_s"] = result["evaluation_s"]
         if target is not None:  # which may have changed since then
             restored |= target.metrics_after(restored, finite)
 
@@ -315,10 +308,7 @@ def scale_eval_interval(config: Config, base: Config, *, is_compared: bool = Fal
 
 
 def resources(config: Config) -> tune.PlacementGroupFactory:
-    """Returns one bundle per peer. The trial's own process needs no resources.
-
-    Stored sweeps pickle a reference to this function, so do not rename or move it.
-    """
+    """Returns one bundle per peer. The trial's own process needs no resources."""
     swarm = config.swarm
     return tune.PlacementGroupFactory([{}, *[peer_bundle(swarm)] * swarm.num_peers], strategy=swarm.placement)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import csv
 import json
+import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,9 +14,10 @@ from tensorboard.plugins.hparams import metadata
 
 from ray_gossip import config
 from ray_gossip.driver.resources import local_machine_resources
+from tests.job.pickles import destroy_pickles
 from tests.job.processes import wait_until_gone
 from tests.job.runs import Run
-from tests.job.waiting import SLOWNESS
+from tests.job.waiting import SLOWNESS, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -110,3 +113,20 @@ def test_best_config_and_tensorboard_show_final_hyperparameters(population: Run)
     assert started.hparams["optimizer.lr"].number_value == ended_with
     steps = [event.step for event in read.Tensors(f"{HOPELESS}/peer-00", "eval/accuracy")]
     assert {50, 300} <= set(steps)
+
+
+def test_moved_population_resumes_from_its_checkpoints_without_its_pickles(ray: str, tmp_path: Path) -> None:
+    with Run(tmp_path / "first", *words(), command="tune", address=ray) as run:
+        wait_for(lambda: f"{HOPELESS} continues from {GOOD}" in run.stderr, within_s=SWEEP_S, what="a copy")
+        run.press_ctrl_c()
+        assert run.finish().code == 130, run
+    folder = run.run_dir.rename(tmp_path / "moved")
+    destroy_pickles(folder)
+
+    with Run(folder, "--resume", command="tune", address=ray) as again:
+        assert again.finish(within_s=SWEEP_S).code == 0, again
+    assert " starts: " not in again.stderr
+    assert re.findall(f"{HOPELESS} continues (.*?)at step", again.stderr)[0] == f"from {GOOD} "
+    assert [each["end"] for each in ranking(again).values()] == ["finished", "finished"]
+    assert ranking(again)[HOPELESS]["metrics"]["merged_accuracy"] > 0.9
+    assert not (tmp_path / "first").exists()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
 from pathlib import Path
 
 import pandas as pd
@@ -139,8 +141,28 @@ def test_sweep_that_has_used_up_its_time_finishes_with_a_new_budget(ray: str, tm
         run.finish(within_s=SWEEP_S)
     assert "finished" not in {*pd.read_csv(run.run_dir / "results.csv").end}
 
+    with Run(run.run_dir, "--resume", command="tune", address=ray) as run:
+        run.finish(within_s=SWEEP_S)
+    assert "tune.time_budget_s is used up" in run.stderr
+    assert " starts: " not in run.stderr
+
     with Run(run.run_dir, "--resume", "tune.time_budget_s=600", command="tune", address=ray) as run:
         assert run.finish(within_s=SWEEP_S).code == 0, run
     table = pd.read_csv(run.run_dir / "results.csv")
     assert sorted(table[table.end == "finished"]["optimizer.lr"]) == [0.05, 0.1]
     assert "has not finished" not in (run.run_dir / "report.json").read_text()
+
+
+def test_resume_runs_only_the_deleted_trial_again_under_its_name(ray: str, tmp_path: Path) -> None:
+    words = ("swarm.num_peers=1", "train.local_steps=20", "space.optimizer.lr.choice=[0.05, 0.1]", "tune.seeds=1")
+    with Run(tmp_path / "sweep", *words, "tune.searcher=optuna", command="tune", address=ray) as run:
+        assert run.finish(within_s=SWEEP_S).code == 0, run
+    point = (run.run_dir / "trial-001" / "params.json").read_text()
+    shutil.rmtree(run.run_dir / "trial-001")
+
+    with Run(run.run_dir, "--resume", command="tune", address=ray) as again:
+        assert again.finish(within_s=SWEEP_S).code == 0, again
+    assert "keeping 1 trial; about 1 trial left" in again.stderr
+    assert re.findall(r"(trial-\d+) starts: ", again.stderr) == ["trial-001"]
+    assert (run.run_dir / "trial-001" / "params.json").read_text() == point
+    assert [*pd.read_csv(run.run_dir / "results.csv").end] == ["finished", "finished"]

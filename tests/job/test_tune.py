@@ -15,6 +15,7 @@ from tensorboard.plugins.hparams import metadata
 
 from ray_gossip import config
 from tests.job.networks import PACED
+from tests.job.pickles import destroy_pickles
 from tests.job.processes import family, forked, wait_until_gone
 from tests.job.runs import Run, finish
 from tests.job.waiting import wait_for
@@ -142,7 +143,7 @@ def test_tensorboard_has_hparams_and_peer_curves_for_every_trial(sweep: Run) -> 
 
 
 @pytest.mark.slow
-def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tmp_path: Path) -> None:
+def test_interrupted_sweep_resumes_from_checkpoint_without_its_pickles(ray: str, tmp_path: Path) -> None:
     words = (
         "swarm.num_peers=1",
         *PACED,
@@ -165,6 +166,7 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
     first = (run.run_dir / "trial-001" / "events.jsonl").read_bytes()
     logs = {name: (run.run_dir / "trial-002" / name).read_bytes() for name in ("result.json", "progress.csv")}
 
+    destroy_pickles(run.run_dir)
     with Run(tmp_path / "sweep", "--resume", command="tune", address=ray) as again:
         assert again.finish().code == 0, again
     assert report(again)["trials"] == {"finished": 2, "stopped_early": 0, "failed": 0, "unfinished": 0}

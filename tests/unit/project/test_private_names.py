@@ -100,9 +100,10 @@ USES = [
     Use("TrialScheduler", "_metric", SCHEDULER_TESTS),
     Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
-    Use("SearchGenerator", "_finished _total_samples _experiment", "unit/tuning/test_resume.py"),
-    Use("Tuner, TunerInternal", "_local_tuner _tune_config", "job/test_sweep_folder.py"),
-    Use("TuneController", "_actor_force_cleanup_timeout _stopper", "job/test_stopping.py"),
+    Use(
+        "ray.train", "_internal _TrainingResult _latest_checkpoint_result", "job/test_population.py"
+    ),
+    Use("TuneController", "_actor_force_cleanup_timeout", "job/test_stopping.py"),
     Use("TuneController", "_actor_manager _resetting_trials _trial_task_failure", "job/test_sweep_failures.py"),
     Use("ray.data", "_IterableFromIterator", "job/test_streams.py"),
     # wandb 0.32

@@ -13,17 +13,10 @@ from ray_gossip.tuning.metrics import DIVERGED
 from ray_gossip.tuning.outcome import update_outcome
 from ray_gossip.tuning.results import build_outcome
 from ray_gossip.tuning.search import Points
+from ray_gossip.tuning.stored import TrialRecord
 
 VARIANTS = "tune.variants={gossip: {}, pairs: {gossip.group_size: 2}, local_sgd: {gossip: {steps: 20, delay: 0}}}"
 TARGET = ("tune.objectives=seconds_to_target", "tune.target_loss=1", "optimizer.schedule=constant")
-
-
-class MadeUpTrial(SimpleNamespace):
-    def __str__(self):
-        return self.name
-
-    def get_error(self):
-        return "RuntimeError: its node died"
 
 
 def fate(losses=(2.0, 1.0, 0.5), *, interval_s=1.0, end="finished", compute_s=0.01):
@@ -54,26 +47,32 @@ def results_of(sweep, trial):
     return results
 
 
-def run_made_up(sweep, fate_of=lambda point: fate(), *, earlier=(), state=None):
-    """Returns all outcomes. With `earlier` ones, the sweep is resumed, and `state` is the searcher's file."""
+def run_made_up(sweep, fate_of=lambda point: fate(), *, earlier=(), num_skipped=None):
+    """Returns all outcomes. With `earlier` ones, the sweep is resumed, and `num_skipped` is updated."""
     outcomes = [*earlier]
     stored = {each.name: update_outcome(sweep, each) for each in earlier}
-    searcher = Points(sweep, sweep.sample_points([each.point for each in stored.values()])[0], stored)
-    if earlier:
-        searcher.restore(state)
+    points, _ = sweep.sample_points([each.point for each in stored.values()])
+    searcher = Points(sweep, points, stored, num_skipped=num_skipped)
 
     while (point := searcher.suggest(name := f"trial-{len(outcomes) + 1:03d}")) != "FINISHED":
         made_up = fate_of(point)
         results = results_of(sweep, made_up)
         has_died = made_up.end == "died"
         searcher.on_trial_complete(name, None if has_died else results[-1], error=has_died)
-        trial = MadeUpTrial(name=name, config=json.loads(json.dumps(point)), last_result=results[-1], local_path=None)
-        trial.status, trial.num_failures = "ERROR" if has_died else "TERMINATED", int(has_died)
+        trial = TrialRecord(
+            name=name,
+            trial_id=name,
+            point=json.loads(json.dumps(point)),
+            status="ERROR" if has_died else "TERMINATED",
+            last_result=results[-1],
+            num_failures=int(has_died),
+            traceback="RuntimeError: its node died" if has_died else "",
+        )
         outcomes.append(build_outcome(trial, results))
 
     assert searcher.count_remaining() == 0
-    if state:
-        searcher.save(state)
+    if num_skipped is not None:
+        num_skipped.update(searcher.num_skipped)
     return outcomes
 
 

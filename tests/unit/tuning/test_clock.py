@@ -1,5 +1,6 @@
 """The seconds of a trial leave out evaluations, but no training and no round."""
 
+import math
 import time
 from dataclasses import replace
 from types import SimpleNamespace
@@ -13,8 +14,10 @@ from ray_gossip.events.records import ClockReading
 from ray_gossip.loop.compute_timer import ComputeTimer
 from ray_gossip.loop.link_check import LinkCheck
 from ray_gossip.loop.training_clock import TrainingClock
+from ray_gossip.migrations.sweeps import upgrade_result
 from ray_gossip.tuning.metrics import Scores
 from ray_gossip.tuning.swarm_clock import SwarmClock, join_clocks
+from ray_gossip.tuning.trial import metrics_of_earlier_attempts
 from tests.unit.telemetry_records import a_swarm, fold, progress, report
 
 CPU = torch.device("cpu")
@@ -73,13 +76,16 @@ def test_unequal_evaluations_cost_nothing_even_if_a_peer_waits_only_later(shares
     assert join_clocks({0: 29, 1: 29}, by_peer, shares_work=shares_work) == 20
 
 
-@pytest.mark.parametrize(("counts_evaluations", "train_s"), [(False, 4), (True, 10)])
-def test_sweep_of_an_earlier_version_keeps_its_clock(counts_evaluations, train_s):
+@pytest.mark.parametrize(("stored", "evaluation_s"), [({"evaluation_s": 1.0}, 7), ({}, math.nan)])
+def test_resumed_trial_leaves_out_evaluations_and_marks_stored_seconds_that_include_them(stored, evaluation_s):
+    result = upgrade_result({"config": {}, "local_step": 5, "train_s": 20.0, **stored})
+    before = metrics_of_earlier_attempts([result], None, saved_at=0.0)
     state = a_swarm(1)
     fold(state, [progress(0, 1, wall_time=1000), replace(progress(0, 9, wall_time=1010), clock=ClockReading(1010, 6))])
-    assert (
-        Scores(state, counts_evaluations=counts_evaluations).compute_trial_metrics(local_step=9)["train_s"] == train_s
-    )
+
+    metrics = Scores(state, before=before).compute_trial_metrics(local_step=9)
+    assert metrics["train_s"] == 20 + 4
+    assert metrics["evaluation_s"] == pytest.approx(evaluation_s, nan_ok=True)
 
 
 @pytest.mark.parametrize(("fastest_s", "num_notices"), [(1.1, 0), (2.0, 1)])

@@ -2,6 +2,7 @@
 
 import pickle
 from functools import partial
+from types import SimpleNamespace
 
 from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.plugins.hparams import summary_v2
@@ -10,7 +11,12 @@ from ray_gossip.telemetry.outputs.event_file import EventFile
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.hparams import FILE, HParamsLogger, write_final_rows, write_first_screen
 from ray_gossip.tuning.outcome import rank_conditions
-from tests.unit.tuning.made_up import TARGET, MadeUpTrial, hparams_table, open_board, run_made_up
+from tests.unit.tuning.made_up import TARGET, hparams_table, open_board, run_made_up
+
+
+class MadeUpTrial(SimpleNamespace):
+    def __str__(self):
+        return self.name
 
 
 def start_trial(folder, point, *words):

@@ -1,17 +1,14 @@
 """A resumed sweep may grow, and then runs only what is new."""
 
-from types import SimpleNamespace
-
 import pytest
-from ray.tune.search import SearchGenerator
 
 from ray_gossip import cli
-from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.errors import ConfigError
+from ray_gossip.migrations.sweeps import upgrade_metrics, upgrade_point
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.hparams import write_first_screen
 from ray_gossip.tuning.report import build_report, set_report_aside
 from ray_gossip.tuning.resume import load_resumed_sweep
-from ray_gossip.tuning.search import Points, TrialGenerator
 from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, run_made_up
 
 GRID = ("space.optimizer.lr.grid=[0.1, 0.2]", *TARGET, "tune.seeds=1")
@@ -51,15 +48,15 @@ def resume(folder, sweep, *words):
     ],
 )
 def test_only_new_trials_run(first, more, num_new, tmp_path):
-    sweep, state = sweeps.load(None, first), tmp_path / "state"
-    earlier = run_made_up(sweep, state=state)
+    sweep, num_skipped = sweeps.load(None, first), {}
+    earlier = run_made_up(sweep, num_skipped=num_skipped)
     larger = resume(tmp_path, sweep, *more)
-    outcomes = run_made_up(larger, earlier=earlier, state=state)
+    outcomes = run_made_up(larger, earlier=earlier, num_skipped=num_skipped)
 
     assert len(outcomes) - len(earlier) == num_new
     assert len({(larger.condition(each.point), larger.identity(each.point)) for each in outcomes}) == len(outcomes)
     assert len(build_report(larger, outcomes, place="")["ranking"]) == len(outcomes)
-    assert run_made_up(resume(tmp_path, larger), earlier=outcomes, state=state) == outcomes
+    assert run_made_up(resume(tmp_path, larger), earlier=outcomes, num_skipped=num_skipped) == outcomes
 
 
 @pytest.mark.thorough
@@ -120,9 +117,10 @@ def test_ddp_of_an_earlier_version_has_no_seconds_but_has_not_missed_the_target(
     sweep = sweeps.load(None, [*TARGET, "tune.baselines=ddp", "tune.seeds=1"])
     _, ddp = earlier = run_made_up(sweep)
     ddp.point.clear()
-    ddp.point.update({"swarm.num_peers": 1, "train.accumulate": 4, "baseline": "ddp"})
+    ddp.point.update(upgrade_point({"swarm.num_peers": 1, "train.accumulate": 4, "baseline": "ddp"}))
     for result in ddp.history:
         del result["ddp_step_s"], result["target"]
+        result.update(upgrade_metrics(result, ddp.point))
     assert build_report(sweep, earlier, place="")["verdict"][0] == "the default reaches the target in 2 s."
 
     larger = sweeps.load(None, [*TARGET, "tune.baselines=ddp", "tune.seeds=2"])
@@ -143,30 +141,6 @@ def test_trials_that_ended_at_the_target_take_only_an_easier_one(tmp_path):
 def test_larger_sweep_keeps_its_scheduler(tmp_path):
     sweep = sweeps.load(None, ["space.optimizer.lr.uniform=[0.1, 0.2]", "tune.num_samples=2"])
     assert resume(tmp_path, sweep, "tune.num_samples=30").settings.tune.scheduler == "none"
-
-
-def build_generator(folder):
-    sweep = sweeps.load(None, GRID)
-    return TrialGenerator(Points(sweep, sweep.sample_points()[0]), str(folder))
-
-
-@pytest.mark.parametrize("prefix", ["", "renamed_"])
-def test_finished_sweep_continues_whatever_tune_calls_the_keys_of_its_state(prefix, tmp_path, monkeypatch):
-    experiment = SimpleNamespace(spec={"storage": SimpleNamespace()})
-    state = build_generator(tmp_path).get_state() | {"finished": True, "experiment": experiment}
-    set_state = SearchGenerator.set_state
-    monkeypatch.setattr(
-        SearchGenerator, "set_state", lambda self, saved: set_state(self, {key: saved[prefix + key] for key in state})
-    )
-    generator = build_generator(tmp_path)
-    generator.set_state({prefix + key: value for key, value in state.items()})
-    assert not generator.is_finished()
-
-
-def test_renamed_attribute_of_tune_is_one_line_before_the_sweep_starts(tmp_path, monkeypatch):
-    monkeypatch.setattr(SearchGenerator, "__init__", lambda self, searcher: None)
-    with pytest.raises(UserError, match=r"which the installed release has changed: pip install 'ray=="):
-        build_generator(tmp_path)
 
 
 def test_resume_of_mistyped_folder_names_it(tmp_path, capsys) -> None:

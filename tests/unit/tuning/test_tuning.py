@@ -19,14 +19,14 @@ from ray_gossip.events.records import Reported
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.checkpoint_cleaner import CheckpointCleaner
 from ray_gossip.tuning.importance import hyperparameter_importance
 from ray_gossip.tuning.measurements import latest_step_measured_by_all
 from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome, pareto_front, rank_conditions, rank_trials
 from ray_gossip.tuning.results import build_outcome
 from ray_gossip.tuning.search import Points, build_scheduler
-from ray_gossip.tuning.session import check_saved_state
-from ray_gossip.tuning.spent import Spent
+from ray_gossip.tuning.stored import TrialRecord
 from ray_gossip.tuning.trial import WithinTrial
 from tests.unit.telemetry_records import a_config, a_swarm, evaluation, fold, lost, report, reported, started
 
@@ -125,10 +125,8 @@ class TestRanking:
 
 
 def a_trial(point):
-    """Returns a finished trial as `ExperimentAnalysis` reads it from JSON."""
-    return SimpleNamespace(
-        status="TERMINATED", last_result={"finished": 1}, num_failures=0, config=json.loads(json.dumps(point))
-    )
+    """Returns a finished trial as it is read from JSON."""
+    return TrialRecord("trial-001", "id", json.loads(json.dumps(point)), "TERMINATED", last_result={"finished": 1})
 
 
 class TestStoredTrials:
@@ -143,13 +141,13 @@ class TestStoredTrials:
         assert "effects.png" in plots.draw_plots(sweep, rank_conditions(sweep, outcomes))
 
     def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
-        spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
+        cleaner, trial, folder = CheckpointCleaner(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
         for _ in range(2):
             (folder / "000000050").mkdir(parents=True)
-            spent.on_trial_complete(1, [], trial)
+            cleaner.on_trial_complete(1, [], trial)
             assert not folder.exists()
         (folder / "000000060").mkdir(parents=True)
-        spent.on_experiment_end([])
+        cleaner.on_experiment_end([])
         assert not folder.exists()
 
 
@@ -227,7 +225,7 @@ class TestPopulationBasedTraining:
         sweep = a_sweep(*self.words, "tune.baselines=all")
         population = build_scheduler(sweep, max_steps=400, num_at_once=num_at_once, place="nowhere")
         trials = [trial, ATrial("waiting")]
-        controller = SimpleNamespace(get_trials=lambda: trials, get_live_trials=lambda: trials)
+        controller = SimpleNamespace(search_alg=None, get_trials=lambda: trials, get_live_trials=lambda: trials)
         for each in trials:
             population.on_trial_add(controller, each)
         trials[1].status = "PAUSED"
@@ -378,7 +376,7 @@ def test_custom_loop_trial_is_not_stopped_before_reporting_objective(name):
 
 
 def test_resumed_median_scheduler_does_not_stop_retried_trial(tmp_path):
-    """Tune restores the latest trial first, so an early bad trial is compared with all the others."""
+    """The replay of its stored results compares a bad trial with all the others."""
     sweep = a_sweep("space.seed.choice=[0]", "tune.scheduler=median", "tune.grace_steps=50")
     rule = build_scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
     for number, accuracy in enumerate((0.9, 0.8, 0.7, 0.6, 0.1)):
@@ -402,16 +400,6 @@ def test_optuna_avoids_values_that_cause_trial_failures(is_hopeless):
         search.on_trial_complete(str(number), None if fails else result(400, 0.9, merged=0.9), error=fails)
     num_tried_again = sum(each > 0.5 for each in points[20:])
     assert num_tried_again <= 4 if is_hopeless else num_tried_again > 4, points
-
-
-def test_truncated_experiment_state_raises_instead_of_restarting_sweep(tmp_path):
-    check_saved_state(str(tmp_path))
-    for name, text in (("2026-01-01", "{}"), ("2026-01-02", '{"trial_data": [')):
-        (tmp_path / f"experiment_state-{name}.json").write_text(text)
-    with pytest.raises(ConfigError, match=r"2026-01-02\.json .*2026-01-01"):
-        check_saved_state(str(tmp_path))
-    (tmp_path / "experiment_state-2026-01-02.json").unlink()
-    check_saved_state(str(tmp_path))
 
 
 def reported_metrics(peer_index, step, **metrics):
@@ -506,7 +494,7 @@ def test_asha_stops_custom_loop_trial_by_reported_metric():
     for trial, value, decision in ((good, 0.1, "CONTINUE"), (bad, 0.9, "STOP")):
         asha.on_trial_add(None, trial)
         assert asha.on_trial_result(None, trial, {"local_step": 60, "a": value}) == decision
-    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=Points(sweep, []))
+    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=SimpleNamespace(metric=None))
     before = Scores(a_swarm(2)).compute_trial_metrics(local_step=0)
     TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report
 

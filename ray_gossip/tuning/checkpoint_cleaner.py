@@ -1,7 +1,4 @@
-"""Removes the checkpoints of completed trials.
-
-Stored sweeps pickle `Spent`, so do not rename or move it.
-"""
+"""Removes the checkpoints of completed trials."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from ray_gossip.system import storage
 from ray_gossip.system.outages import Patience
 
 
-class Spent(Callback):
+class CheckpointCleaner(Callback):
     """Removes the checkpoints of finished and early-stopped trials. Failed and interrupted trials keep theirs.
 
     The peers of a stopped trial save once more after Tune has reported its end. Those files are removed when the next
@@ -25,19 +22,18 @@ class Spent(Callback):
         place: the sweep's folder, or a URI.
     """
 
-    _done: tuple[str, ...] = ()  # a class attribute, because instances that an earlier version pickled lack it
-
     def __init__(self, place: str) -> None:
         self._place = place
+        self._done: list[str] = []
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        self._done += (str(trial),)
+        self._done.append(str(trial))
         self._remove_checkpoints(self._done[-16:])  # only recent trials still save, and at a URI each costs requests
 
     def on_experiment_end(self, trials: list[Trial], **info: Any) -> None:
         self._remove_checkpoints(self._done)
 
-    def _remove_checkpoints(self, trials: tuple[str, ...]) -> None:
+    def _remove_checkpoints(self, trials: list[str]) -> None:
         for trial in trials:
             try:
                 with Patience(0.0):  # Tune's loop must not wait for the bucket
