@@ -98,7 +98,7 @@ def leaks(samples: Sequence[Sample], names: Sequence[str]) -> Iterator[str]:
 
 def run_rounds(num_rounds: int) -> int:
     """Runs consecutive rounds. Returns the exit code."""
-    gossip = {"group_size": 3, "steps": 1, "overlap": False, "schedule": "random"}
+    gossip = {"group_size": 3, "steps": 1, "delay": 0, "schedule": "random"}
     phases: list[Phase] = []
     samples: dict[int, Sample] = {}  # by the number of rounds so far
     with start_peers(VectorPeer, NUM_PEERS) as peers:

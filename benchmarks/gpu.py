@@ -320,7 +320,7 @@ def mixed_pair(size: Size, device: torch.device, failures: list[str]) -> dict[st
     """Returns, by compression, the figures of a peer on the device that averages with one on the CPU."""
     found = {}
     for compression in ("none", "8bit", "4bit", "2bit", "low rank"):
-        gossip = {"group_size": 2, "steps": 1, "overlap": False, "compression": compression, "matchmaking_s": 60.0}
+        gossip = {"group_size": 2, "steps": 1, "delay": 0, "compression": compression, "matchmaking_s": 60.0}
         if compression == "low rank":
             gossip |= {"compression": "4bit", "low_rank": RANK}
         config = parse({"swarm": {"num_peers": 2}, "gossip": gossip})

@@ -97,7 +97,7 @@ def measure_cpu(millions: float, compression: str) -> dict[str, float]:
     distributed.init_process_group("gloo")
     model = build_model(millions, "cuda")
     optimizer = build_optimizer(model)
-    gossip = {"steps": 1, "overlap": False, "compression": compression, "allreduce_s": 600}
+    gossip = {"steps": 1, "delay": 0, "compression": compression, "allreduce_s": 600}
     _, peer = ray_gossip.join_torchrun(model, peer_per="process", config={"gossip": gossip})
     processes, rounds = network_processes(), []
     time.sleep(0.5)

@@ -50,7 +50,7 @@ def join(size: int, compression: str) -> tuple[nn.Parameter, ray_gossip.LoopPeer
     distributed.init_process_group("gloo")
     model = nn.ParameterList([torch.zeros(size)])
     group_size = distributed.get_world_size()
-    gossip = {"group_size": group_size, "steps": 1, "overlap": False, "compression": compression, "allreduce_s": 600}
+    gossip = {"group_size": group_size, "steps": 1, "delay": 0, "compression": compression, "allreduce_s": 600}
     return model[0], ray_gossip.join_torchrun(model, peer_per="process", config={"gossip": gossip})[1]
 
 

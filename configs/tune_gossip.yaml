@@ -9,7 +9,7 @@ swarm:
 gossip:
   group_size: 4
   steps: 10  # auto would choose another pace for each trial
-  overlap: false
+  delay: 0
   matchmaking_s: 0.05  # shorter than a pause of the slow peer, so groups often lack it, and min_group_size decides
 data:
   holdout: 0.2

@@ -15,7 +15,7 @@ import psutil
 
 import ray_gossip
 
-RAY_GOSSIP = (sys.executable, "-m", "ray_gossip.cli")
+RAY_GOSSIP = (sys.executable, "-m", "ray_gossip")
 _VARIABLE = "RAY_GOSSIP_BENCHMARK"
 _EXIT_S = 15.0
 

@@ -27,7 +27,7 @@ from ray_gossip.config import DataConfig
 
 OVERFLOW_STEP = 20
 BATCH_SIZE = 128  # of all ranks together
-PACE = {"gossip": {"steps": 1, "overlap": False, "compression": "8bit"}}  # fixed, so that no timing changes the loss
+PACE = {"gossip": {"steps": 1, "delay": 0, "compression": "8bit"}}  # fixed, so that no timing changes the loss
 
 
 def wrap(model: nn.Module, method: str) -> DistributedDataParallel:

@@ -144,7 +144,6 @@ def train(
                     checkpoints, start = _prepare_checkpoints(
                         config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
                     )
-                    config = start.keep_shards(config)
                     options: dict[str, Any] = {"run_id": run_id, "started_at": started_at, "checkpoints": checkpoints}
                     if may_detach and config.swarm.driver_grace_s:
                         step = -1 if start.manifest is None else start.manifest.mark

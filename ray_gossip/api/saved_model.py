@@ -63,7 +63,7 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
         if storage.exists(place, description_file):
             description = DataDescription.from_json(storage.read(place, description_file))
         else:
-            description = _describe_data_of_earlier_version(config, state)
+            description = _describe_data_from_config(config, state)
     with _importing(config, "model.factory", config.model.factory if factory is None else None):
         model = unwrap_model(models.build(config.model, **description.shapes, seed=config.seed, factory=factory))
     with _reading(place, model_file):
@@ -103,7 +103,7 @@ def _find_model(place: str) -> tuple[str, int | None]:
     raise ConfigError(f"{place} holds no {name}: {fix}")
 
 
-def _describe_data_of_earlier_version(config: Config, state: Mapping[str, Any]) -> DataDescription:
+def _describe_data_from_config(config: Config, state: Mapping[str, Any]) -> DataDescription:
     """Describes the data of a run that has no `model.json`.
 
     It loads the data only if a factory provides it, because this machine may lack a built-in data set.

@@ -287,21 +287,21 @@ class Trainer(LoopState):
     def load_state_dict(self, found: Mapping[str, Any]) -> None:
         """Loads a result of `state_dict` after the model, but keeps this config's hyperparameters.
 
-        If the same peers shard the data, the batches go on where they were. Earlier versions saved fewer entries.
+        If the same peers shard the data, the batches go on where they were.
         """
-        names = zip(found.get("class_names", ()), self.dataset.class_names, strict=False)
+        names = zip(found["class_names"], self.dataset.class_names, strict=False)
         for old, new in names if not self._config.data.is_downloadable else ():
             if old != new:
                 raise DataError(
                     f"the checkpoint's class {old} would become {new}: restore the names, or start a new run"
                 )
-        if found.get("data_digest", self._data_digest) != self._data_digest:
+        if found["data_digest"] not in (None, self._data_digest):
             self._notifier.say(
                 "data_changed", "the data has changed since the checkpoint: the run goes on with the new data"
             )
-        if (freeze := found.get("freeze", "false")) != json.dumps(self._config.model.freeze):
+        if (freeze := found["freeze"]) != json.dumps(self._config.model.freeze):
             raise ValueError(f"it had model.freeze={freeze}; keep that, or start a new run with model.weights")
-        counts = found.get("groups", [{}] * len(self.optimizer.param_groups))
+        counts = found["groups"] or [{}] * len(self.optimizer.param_groups)
         if len(counts) != len(self.optimizer.param_groups):
             raise ValueError("it has other parameter groups; keep optimizer.decay_norms_and_biases as it was")
         groups = param_groups_with_counters(self.optimizer, counts)
@@ -311,12 +311,12 @@ class Trainer(LoopState):
         self._stepper.load_state_dict(found["scaler"])
         if self._ema is not None:
             self._ema.restart()
-            if found.get("ema") is not None:
+            if found["ema"] is not None:
                 self._ema.load_state_dict(found["ema"])
-        has_same_peers = tuple(found.get("dealt_to", self.sharded_among)) == self.sharded_among
-        position = found.get("position", found["samples"]) if has_same_peers else 0
+        has_same_peers = tuple(found["dealt_to"]) == self.sharded_among
+        position = found["position"] if has_same_peers else 0
         self._samples_before = found["samples"] - position
-        seed = found.get("seed", self._config.seed) if position else self._config.seed + found["samples"]
+        seed = found["seed"] if position else self._config.seed + found["samples"]
         if seed != self.batches.seed:
             self.batches = self._make_batches(self._shard, seed=seed)
         self.batches.skip(position)

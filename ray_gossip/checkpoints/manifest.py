@@ -14,8 +14,9 @@ from typing import Annotated, Any
 from pydantic import Field, ValidationError
 
 from ray_gossip.config import Config, mask_secrets
-from ray_gossip.errors import first_line
+from ray_gossip.errors import first_line, mask_secrets_for_printing
 from ray_gossip.events.records import Saved, validate_dataclass
+from ray_gossip.migrations import FORMAT, check_format
 from ray_gossip.mixing.worth import Worth, find_current
 from ray_gossip.system import storage
 
@@ -23,7 +24,6 @@ BUSY = "the previous checkpoint is still being written: save less often"  # why 
 PARTING_STEP = -1  # stands for the checkpoint step of a save that has none yet; see `parting.py`
 
 _NAME = "manifest.json"
-_VERSION = 1
 _FOLDER = re.compile(r"[0-9]{9}", re.ASCII)
 _PARTING_FILE = re.compile(r".*-[0-9]{9}\.pt", re.ASCII)
 _CHUNK_BYTES = 1 << 20
@@ -43,7 +43,7 @@ class PeerFile:
     local_step: _Number
     samples: _Number
     generation: _Number = 0  # of its weights
-    worth: Annotated[tuple[_Number, ...], Field(max_length=len(Worth()))] = ()  # earlier versions have none
+    worth: Annotated[tuple[_Number, ...], Field(max_length=len(Worth()))] = ()
 
     @classmethod
     def from_saved_record(cls, saved: Saved) -> PeerFile:
@@ -70,10 +70,9 @@ class Manifest:
     num_peers: _Number  # of the run; peers that were lost and not replaced have no file
     peers: tuple[PeerFile, ...]
     other_samples: _Number = 0  # seen by the peers without a file
-    positions: tuple[dict[str, Any], ...] | None = None  # by loader or sampler; earlier versions have them in the files
+    positions: tuple[dict[str, Any], ...] | None = None  # by loader or sampler; None: they are in the files
     metrics: dict[str, float] = field(default_factory=dict)  # the peers' mean at the time of saving
-    dirichlet_balance: bool = False  # of the `data` section; earlier versions had none
-    version: int = _VERSION
+    format: int = FORMAT
 
     @classmethod
     def header(cls, config: Config, *, run_id: str) -> Manifest:
@@ -83,7 +82,6 @@ class Manifest:
             run_id=run_id,
             wall_time=time.time(),
             model=mask_secrets(config.model.model_dump(mode="json")),
-            dirichlet_balance=config.data.dirichlet_balance,
             num_peers=config.swarm.num_peers,
             peers=(),
         )
@@ -152,9 +150,12 @@ def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Mani
 
 
 def read_manifest_file(folder: str, name: str) -> Manifest:
-    """Raises OSError, or ValueError if the file is damaged."""
+    """Raises OSError, FormatError, or ValueError if the file is damaged."""
+    values = json.loads(storage.read(folder, name))
+    if isinstance(values, dict):
+        check_format(values, called=mask_secrets_for_printing(storage.join_path(folder, name)))
     try:
-        return validate_dataclass(Manifest, json.loads(storage.read(folder, name)))
+        return validate_dataclass(Manifest, values)
     except ValidationError as error:
         where = ".".join(map(str, error.errors()[0]["loc"]))
         raise ValueError(f"{where}: {error.errors()[0]['msg']}") from None
@@ -163,8 +164,8 @@ def read_manifest_file(folder: str, name: str) -> Manifest:
 def _read_manifest(place: str, step: int) -> Manifest:
     manifest = read_manifest_file(checkpoint_folder(place, step), _NAME)
     indices = {peer.peer_index for peer in manifest.peers}
-    if manifest.version != _VERSION or manifest.mark != step or not 0 < len(indices) == len(manifest.peers):
-        raise ValueError(f"version {manifest.version}, step {manifest.mark}, peers {sorted(indices)}")
+    if manifest.mark != step or not 0 < len(indices) == len(manifest.peers):
+        raise ValueError(f"step {manifest.mark}, peers {sorted(indices)}")
     return manifest
 
 

@@ -19,10 +19,10 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import Field, TypeAdapter
 
 from ray_gossip.errors import UserError, first_line
+from ray_gossip.migrations.checkpoints import FORMAT_3_BLOCKS, upgrade_position
 
 Count = Annotated[int, Field(ge=0, lt=2**62)]
 _Positive = Annotated[int, Field(ge=1, lt=2**53)]
-_FORMAT_3_BLOCKS = 4096  # of an epoch
 _MAX_SAVED_BLOCKS = 2**20  # from the first to the last of a saved set
 
 
@@ -33,7 +33,7 @@ class EpochLayout(NamedTuple):
     seed: Count
     shuffle: bool
     epoch_size: _Positive  # on the line; a loader rounds it to whole steps
-    block_size: Count = 0  # the last block of an epoch may be shorter; 0: 4,096 blocks, as earlier versions stored them
+    block_size: Count = 0  # the last block of an epoch may be shorter; 0: see `migrations/checkpoints.py`
     step_size: Count = 0  # the samples of one step of each initial peer; 0: unknown
     order: Count = 0  # tells apart the orders of loaders that have the same seed
 
@@ -44,7 +44,7 @@ class EpochLayout(NamedTuple):
 
     @property
     def blocks_per_epoch(self) -> int:
-        return -(-self.epoch_size // self.block_size) if self.block_size else min(self.epoch_size, _FORMAT_3_BLOCKS)
+        return -(-self.epoch_size // self.block_size) if self.block_size else min(self.epoch_size, FORMAT_3_BLOCKS)
 
     def block_start(self, block: int) -> int:
         """Returns the place of a block's first sample on the line."""
@@ -188,9 +188,7 @@ class Position:
 
 _SavedSet = tuple[Count, str]
 _Parts = list[tuple[Count, Count]]
-_Saved = tuple[EpochLayout, Count, _SavedSet, _Parts, _SavedSet, _Parts, _Parts]
-_SavedWithUnshared = tuple[EpochLayout, Count, _SavedSet, _Parts, _SavedSet, _Parts, _Parts, _SavedSet]
-_SAVED: TypeAdapter[Any] = TypeAdapter(_Saved | _SavedWithUnshared)
+_SAVED = TypeAdapter(tuple[EpochLayout, Count, _SavedSet, _Parts, _SavedSet, _Parts, _Parts, _SavedSet])
 
 
 @dataclass
@@ -215,27 +213,29 @@ class SavedPosition:
         swarm = self.swarm
         of_swarm = [swarm.layout, swarm.first, _pack(swarm.done), [*swarm.reached.items()]]
         own = [_pack(self.own_blocks), [*self.own_parts.items()], [*self.remainders.items()]]
-        unshared = [_pack(self.unshared)] if self.unshared else []
-        return {"position": json.dumps([*of_swarm, *own, *unshared])}
+        return {"position": json.dumps([*of_swarm, *own, _pack(self.unshared)])}
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any]) -> SavedPosition | None:
         """Returns None for a state from before the first sample. Raises UserError if the state is damaged."""
         try:
-            if "deck" in state and "position" not in state:
-                return _from_format_3(state)
-            if (text := state["position" if "position" in state else "offsets"]) == "":  # the latter of a sampler
+            fields = upgrade_position(state)
+            if fields is None:
                 return None
-            layout, first, done, reached, own_blocks, own_parts, remainders, *unshared = _SAVED.validate_json(text)
-            saved = cls(Position(layout), _unpack(own_blocks, first), dict(own_parts), dict(remainders))
-            if unshared:
-                saved.unshared = _unpack(unshared[0], first)
+            layout, first, done, reached, own_blocks, own_parts, remainders, unshared = _SAVED.validate_python(fields)
+            saved = cls(
+                Position(layout),
+                own_blocks=_unpack(own_blocks, first),
+                own_parts=dict(own_parts),
+                remainders=dict(remainders),
+                unshared=_unpack(unshared, first),
+            )
             for block, sample in [*reached, *own_parts, *remainders]:
                 if layout.block_of(sample) != block or abs(block - first) > _MAX_SAVED_BLOCKS:
                     raise ValueError(f"sample {sample} in block {block}")
             saved.swarm.add(first, _unpack(done, first), reached)
             return saved
-        except (ValueError, TypeError, KeyError, AttributeError, zlib.error) as error:
+        except (ValueError, TypeError, KeyError, AttributeError, RecursionError, zlib.error) as error:
             raise UserError(f"the saved position is damaged: {type(error).__name__}: {first_line(error)}") from error
 
 
@@ -289,23 +289,3 @@ def _unpack(saved: _SavedSet, first: int) -> BlockSet:
     if bits and abs(start - first) > _MAX_SAVED_BLOCKS:
         raise ValueError(f"block {start} is far from block {first}")
     return BlockSet.from_bytes(start, bits)
-
-
-def _from_format_3(state: Mapping[str, Any]) -> SavedPosition:
-    """Reads the state of earlier versions: the begun blocks of each epoch, and the offsets of unfinished ones."""
-    deck = state["deck"]
-    values = (deck["num_samples"], deck["seed"], bool(deck.get("shuffle", True)), deck["num_samples"])
-    layout, first_epoch = TypeAdapter(tuple[EpochLayout, Count]).validate_python((values, state["first"]))
-    num_blocks = layout.blocks_per_epoch
-    saved = SavedPosition(Position(layout, first_epoch * num_blocks))
-    for epoch, text in state["begun"].items():
-        flags = "".join(f"{byte:08b}" for byte in bytes.fromhex(text))[:num_blocks]
-        saved.swarm.add(0, BlockSet(int(epoch) * num_blocks, int(flags[::-1] or "0", 2)))
-    for epoch, index, offset in state["offsets"]:
-        block = epoch * num_blocks + index
-        sample = layout.block_start(block) + offset
-        if epoch < 0 or not 0 <= index < num_blocks or layout.block_of(sample) != block:
-            raise ValueError(f"offset {offset} in block {index} of epoch {epoch}")
-        saved.swarm.add(0, BlockSet(block, 1))
-        saved.remainders[block] = sample
-    return saved

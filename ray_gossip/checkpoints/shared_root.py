@@ -5,8 +5,7 @@ folder. `checkpoints.json` in the run's folder lists the folders that it has use
 wrote there. A run folder that was moved, copied or lost resumes from the earlier folder and writes to a new one,
 because nothing proves that the earlier folder is no longer another run's.
 
-Version 0.1 wrote to the folder NAME, whatever the path. Such a run recognizes its checkpoints by their digests in its
-events.
+A run without that list recognizes its checkpoints by their digests in its events.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from ray_gossip.checkpoints.parting import holds_checkpoint_files, list_checkpoints
+from ray_gossip.migrations.checkpoints import claim_folder_of_version_0_1, unclaimed_folders_of_version_0_1
 from ray_gossip.system import storage
 
 _RECORD = "checkpoints.json"
-_OWNER = "owner"  # a file in a folder of version 0.1, once a run has recognized that folder as its own
 _MAX_NAME_LENGTH = 60
 
 RunIds = dict[str, list[str]]  # by the name of a folder, oldest folder first
@@ -74,9 +73,9 @@ class SharedCheckpointRoot:
         name = next(reversed(record or {}), "")
         if not name.startswith(self._prefix):
             name = self._prefix + run_id
-        if record is None and self._has_events_file:  # of version 0.1
+        if record is None and self._has_events_file:
             for recognized in run_ids:
-                storage.write(storage.join_path(self.root, recognized), _OWNER, self._prefix.encode())
+                claim_folder_of_version_0_1(self.root, recognized, owner=self._prefix)
         run_ids.setdefault(name, []).append(run_id)
         storage.write_atomically(self._run_dir / _RECORD, json.dumps(run_ids, indent=1).encode())
         return storage.join_path(self.root, name)
@@ -102,16 +101,8 @@ class SharedCheckpointRoot:
             )
         names = [name for name in storage.list_folders(self.root) if name.startswith(self._prefix)]
         return self._read_run_ids_from_manifests(names) or self._read_run_ids_from_manifests(
-            self._legacy_folder_name_if_available()
+            unclaimed_folders_of_version_0_1(self.root, self._run_dir, owner=self._prefix)
         )
-
-    def _legacy_folder_name_if_available(self) -> list[str]:
-        """Returns the name under which version 0.1 saved this run, unless another run has recognized that folder."""
-        name = self._run_dir.absolute().name
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            if storage.read(storage.join_path(self.root, name), _OWNER) != self._prefix.encode():
-                return []
-        return [name]
 
     def _read_run_ids_from_manifests(self, names: list[str], *, digests: set[str] | None = None) -> RunIds:
         """Returns who wrote the checkpoints in these folders. With `digests`, only those with such a file count."""

@@ -30,6 +30,7 @@ from ray_gossip.checkpoints.parting import REGULAR, save_receipt
 from ray_gossip.checkpoints.place_access import DIRECT, PlaceAccess
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Notice, Saved
+from ray_gossip.migrations.checkpoints import upgrade_saved_state
 from ray_gossip.system import storage
 from ray_gossip.system.mirror import describe_rescue
 from ray_gossip.system.outages import OUTAGE_S
@@ -235,7 +236,7 @@ def load_peer_file(
             state: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
     except Exception as error:  # torch raises many types for an invalid file
         raise SwarmError(f"checkpoint {step}: {name} cannot be read: {first_line(error)}") from error
-    return state
+    return upgrade_saved_state(state, called=f"{name} of checkpoint {step}")
 
 
 def has_non_finite_parameters(model: Mapping[str, Any], averaged: Iterable[str]) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Container
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -41,19 +40,6 @@ else:  # a type checker cannot follow this, but pydantic and `ray-gossip keys` d
     SourceName = Literal[tuple(DATA_SOURCES)]
 
 
-def earlier_folder_values(*, has_model_factory: bool) -> dict[str, Any]:
-    """Returns how a run or sweep has read name=folder, if it was stored before these keys existed."""
-    values: dict[str, Any] = {"find_splits_by": "name", "skip_masks": False}
-    if has_model_factory:
-        values |= {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
-    return values
-
-
-def earlier_shard_values(stored: Container[str]) -> dict[str, Any]:
-    """Returns the values that keep the shards of a stored section, given all keys that its version had."""
-    return {} if "dirichlet_balance" in stored else {"dirichlet_balance": False}
-
-
 class DataConfig(Section):
     """The data set, its batches, and how it is sharded."""
 
@@ -68,10 +54,6 @@ class DataConfig(Section):
     root: Annotated[Path | None, Meaning(option=True)] = None
     """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. For name=folder, it holds a
     folder of images for each class, or such folders in train/ and val/. ~ is each node's home."""
-    find_splits_by: Literal["structure", "name"] = "structure"
-    """How name=folder finds its splits. name: only folders such as train/ and val/ in `root` are splits, and without
-    them each folder is a class. structure: it also finds other layouts. It reads an ambiguous tree by name, with a
-    notice."""
     train_split: NamePattern | None = None
     """For name=folder, the path within `root` that holds the training classes, such as trainset, train.X* or a dot.
     CLASS stands for the folder of a class, as in CLASS/Train. Unset: the run finds the splits, or says why not."""
@@ -138,10 +120,8 @@ class DataConfig(Section):
     """How samples are split among peers. iid: at random, equally. dirichlet: each class in Dirichlet proportions.
     label_sorted: few classes for each peer. by_size: at random, by shard_sizes."""
     dirichlet_alpha: Annotated[float, _SHARED] = Field(0.5, ge=1e-9, le=1e9)
-    """For shards=dirichlet: 100 is close to iid; 0.1 leaves a peer two or three classes."""
-    dirichlet_balance: Annotated[bool, _SHARED] = True
-    """For shards=dirichlet: each shard has at least half the mean size. false, which runs of earlier versions keep:
-    sizes may differ a hundredfold, although all peers take equal steps."""
+    """For shards=dirichlet: 100 is close to iid; 0.1 leaves a peer two or three classes. Each shard has at least half
+    the mean size."""
     shard_sizes: Annotated[tuple[ShardSize, ...], _SHARED] = Field((), max_length=10_000)
     """Relative shard sizes for shards=by_size, such as [1, 4], repeated over the peers."""
 
@@ -218,12 +198,6 @@ class DataConfig(Section):
         except RuntimeError:
             raise ValueError(f"there is no home folder {folder.parts[0]} here; give the full path") from None
         return folder
-
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        source = find_source(state["__dict__"].get("name"))
-        earlier = earlier_folder_values(has_model_factory=False) if source.is_image_folder else {}
-        earlier |= earlier_shard_values(state["__dict__"])
-        super().__setstate__({**state, "__dict__": earlier | state["__dict__"]})
 
     @field_validator("train_split", "val_split")
     @classmethod

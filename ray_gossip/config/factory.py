@@ -9,21 +9,19 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from importlib.util import find_spec
 from typing import Any
 
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.migrations.configs import upgrade_function_name
 from ray_gossip.text import did_you_mean_suffix
 
 Factory = Callable[..., Any]
 
 CALLED_WITH = ("outputs", "labels")  # the arguments of a loss or a metric
-GPT_NAMES = {"gpt:GPT": "ray_gossip.models.gpt:GPT", "gpt:load_text": "ray_gossip.data.text:load_text"}
 _LOOP_ARGUMENTS = ("config",)
 _GPU_ERRORS = ("OutOfMemoryError", "AcceleratorError")  # not the user's mistake; by name, to avoid importing torch
 
@@ -47,14 +45,9 @@ def qualified_name(factory: Factory) -> str:
     return f"{named.__module__}:{named.__qualname__}"
 
 
-def resolve_name(name: str) -> str:
-    """Returns the built-in function for a name of `configs/gpt.py`, unless there is a module `gpt`."""
-    return GPT_NAMES[name] if name in GPT_NAMES and "gpt" not in sys.modules and find_spec("gpt") is None else name
-
-
 def import_callable(key: str, name: str) -> Factory:
     """Imports a callable. Raises ConfigError if that fails."""
-    module_name, _, path = resolve_name(name).partition(":")
+    module_name, _, path = upgrade_function_name(name).partition(":")
     with _reraise_as_config_error(f"{key}={name}: cannot import {module_name}"):
         found: Any = importlib.import_module(module_name)
     for part in path.split("."):

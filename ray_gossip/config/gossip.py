@@ -32,9 +32,6 @@ _EXPECTED_VALUES = {  # pydantic's own errors would not name all that these keys
 }
 _MIN_BYTES_PER_S = 10e3  # far below any link on which training is possible
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
-# Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
-PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
-FORMAT_LINE = "# format: 9\n"  # begins the stored config of a run or a sweep
 MAX_FRAGMENTS = MAX_RANK = 1000
 RARE_INTERVAL = 4  # steps between two rounds, from which on a gain no longer helps
 RARE_CYCLE = 32  # the same for the steps in which fragments of two bits cover the model
@@ -51,7 +48,7 @@ _VALUES_FOR_GRADIENTS: dict[str, tuple[Any, ...]] = {
     **dict.fromkeys(("warmup_rounds", "exact_every", "consensus_target"), ()),
     "steps": (1,),
     "delay": (0,),
-    "equal_steps": (True, "if_auto"),
+    "equal_steps": (True,),
     "schedule": ("all",),
     "low_rank": (False,),
 }
@@ -61,29 +58,6 @@ WorkShare = Literal[
     "shared",  # it trains on work that the peers hand out among themselves
     "open",  # it has started by itself: alone, or in a running swarm
 ]
-
-
-def earlier_gossip_values(stored: Mapping[str, Any], *, has_format: bool = True) -> dict[str, Any]:
-    """Returns the values that keep the behaviour of a stored section, which holds all keys that its version had.
-
-    Args:
-        has_format: its file begins with `FORMAT_LINE`. Without that, a minimum of 2 was the default, and no quorum.
-    """
-    values: dict[str, Any] = {key: value for key, value in PLAIN_MEAN.items() if key not in stored}
-    if "delay" not in stored and stored.get("equal_steps") is None:
-        values["equal_steps"] = "if_auto"
-    if "low_rank" not in stored:
-        values |= values_before_low_rank(stored)
-    if not has_format and stored.get("min_group_size") == 2:
-        values["min_group_size"] = None
-    return values
-
-
-def values_before_low_rank(section: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values for a run that began without that key. Its fixed fragments had no gain."""
-    steps, fragments = section.get("steps"), section.get("fragments", 1)
-    is_rare = fragments > 1 and fragments * (steps if isinstance(steps, int) else 1) >= RARE_INTERVAL
-    return {"low_rank": False} | ({"rescale": False} if is_rare and section.get("compression") == "2bit" else {})
 
 
 def describe_conflict_with_gradients(setting: str, key: str, fitting: object) -> str:
@@ -125,11 +99,10 @@ class GossipConfig(Section):
     """Applies each mean exactly this many local steps after its round began, and waits if it is not there. At most
     `steps`. 0 gives Local SGD. Unset: when it arrives, which with steps=auto is usually within a step. With equal steps
     and a number in `steps` and here, a run repeats bit for bit."""
-    equal_steps: Annotated[bool | Literal["if_auto"] | None, _PER_PEER] = None
+    equal_steps: Annotated[bool | None, _PER_PEER] = None
     """Fast peers wait for slow ones, to stay at the same step, as under DDP. Unset: among the initial peers and their
     replacements, unless they train on shared work, or seconds, matchmaking_s or schedule=hivemind is set. Set false
-    for a loop that ends by the clock. if_auto, which runs of earlier versions keep: as unset, but only with
-    steps=auto and without outer."""
+    for a loop that ends by the clock."""
     max_pause_s: Annotated[Seconds, _PER_PEER] = 600.0
     """With equal steps, the seconds that a peer waits for a live peer that takes no step; the lower value of the two
     counts. Then it trains on, and waits only briefly in later pauses. Raise it if one peer evaluates or saves for
@@ -198,8 +171,6 @@ class GossipConfig(Section):
     """Learning rate of the outer step."""
     outer_momentum: float = Field(0.5, ge=0, lt=1)
     """Momentum of the outer step. Use 0.9 with one group of all, 0.5 in small groups."""
-    overlap: Annotated[bool, _PER_PEER] = True
-    """Keep training while a round runs. false is the same as delay=0. engine=hivemind always waits."""
     matchmaking_s: Annotated[Seconds | None, _PER_PEER] = None
     """Seconds that a group waits for a missing member that is alive. Unset, usually best: one interval, 64 steps if
     rounds are quantized, or with `delay` 5 s plus that many steps and one, also for busy members. Setting it turns off
@@ -225,14 +196,6 @@ class GossipConfig(Section):
         if given is not None:
             check_own_groups(given)
         return given
-
-    def __getstate__(self) -> dict[Any, Any]:
-        return super().__getstate__() | {"has_format": True}
-
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        stored = state["__dict__"]
-        earlier = earlier_gossip_values(stored, has_format="has_format" in state)
-        super().__setstate__({**state, "__dict__": stored | earlier})
 
     @property
     def averages_gradients(self) -> bool:
@@ -279,11 +242,6 @@ class GossipConfig(Section):
         return (self.steps == "auto" and self.outer == "none") or self.averages_gradients
 
     @property
-    def fixed_delay(self) -> int | None:
-        """The local steps after which a mean must be applied, or None."""
-        return self.delay if self.overlap else 0
-
-    @property
     def fixed_rank(self) -> int:
         """The number in `low_rank`, or 0."""
         return 0 if self.low_rank == "auto" else int(self.low_rank)
@@ -301,7 +259,7 @@ class GossipConfig(Section):
     def has_fixed_pace(self) -> bool:
         """Whether the interval, the delay and the bits depend on no measurement."""
         has_fixed_interval = self.seconds is None and not self.has_auto_interval and self.consensus_target is None
-        return has_fixed_interval and self.fixed_delay is not None
+        return has_fixed_interval and self.delay is not None
 
     @property
     def is_quantized(self) -> bool:
@@ -337,7 +295,7 @@ class GossipConfig(Section):
     @property
     def allows_listening(self) -> bool:
         """Whether a lasting group goes on without a late member's update. Its rounds would shorten a fixed interval."""
-        return self.fixed_delay is None and self.steps in ("auto", 1) and self.outer == "none"
+        return self.delay is None and self.steps in ("auto", 1) and self.outer == "none"
 
     def wants_equal_steps(self, *, has_fixed_share: bool) -> bool:
         """Returns whether a peer keeps step with the others.
@@ -352,13 +310,10 @@ class GossipConfig(Section):
     @property
     def equal_steps_obstacle(self) -> str:
         """The setting because of which peers with a fixed share keep no equal steps by default, or ""."""
-        needs_auto = self.equal_steps == "if_auto"
         is_in_the_way = {
             "seconds": self.seconds is not None,
             "matchmaking_s": self.matchmaking_s is not None,
             "schedule": self.schedule == "hivemind",
-            "steps": needs_auto and self.steps != "auto",
-            "outer": needs_auto and self.outer != "none",
         }
         return self._first_setting(is_in_the_way)
 
@@ -366,7 +321,7 @@ class GossipConfig(Section):
     def may_wait_at_every_step(self) -> bool:
         if self.has_auto_interval:
             return not self.delay
-        return self.steps == 1 and self.fixed_delay == 0 and self.outer == "none"
+        return self.steps == 1 and self.delay == 0 and self.outer == "none"
 
     def needs_common_reference(self, num_axes: int) -> bool:
         """Returns whether peers keep the parameters of the start or the last exact round, for groups that change.
@@ -453,8 +408,6 @@ class GossipConfig(Section):
             self._check_keys_beside_groups()
         if self.fixed_rank:
             self._check_keys_beside_rank()
-        if self.delay and not self.overlap:
-            raise ValueError(f"delay={self.delay} contradicts overlap=false, which means delay=0; leave overlap out")
         has_fixed_steps = self.seconds is None and not self.has_auto_interval
         if self.delay and has_fixed_steps and self.delay > self.interval_steps_or_default:
             raise ValueError(

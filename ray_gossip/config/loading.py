@@ -29,11 +29,12 @@ from ray_gossip.config.error_text import (
     masked_repr,
     walk_keys,
 )
-from ray_gossip.config.gossip import FORMAT_LINE
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.config.schema import AnyConfig, Config, parse
 from ray_gossip.config.section import BUILT_IN_ARGS
 from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_secrets_for_printing
+from ray_gossip.migrations import FORMAT
+from ray_gossip.migrations.configs import is_stored_config, shows_format_9, upgrade_config
 from ray_gossip.system.storage import is_ray_job, is_uri
 
 # (section, key, alternative): overriding the key removes its alternative.
@@ -358,7 +359,7 @@ def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
 
 def load_onto(saved: Config, source: Mapping[str, Any] | Path | None, overrides: Sequence[str] = ()) -> Config:
     """Like `load`, but what a file or nested dicts and the overrides do not set is taken from `saved`."""
-    given = dict(source) if isinstance(source, Mapping) else _load_tree_of_run(source, overrides)
+    given = _tree_of_mapping(source) if isinstance(source, Mapping) else _load_tree_of_run(source, overrides)
     tree = saved.model_dump()
     _remove_replaced_keys(tree, given)
     # An empty section sets nothing.
@@ -407,7 +408,14 @@ def to_config(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
     """
     if isinstance(source, Config):
         return source
-    return parse(dict(source)) if isinstance(source, Mapping) else load(None if source is None else Path(source))
+    if isinstance(source, Mapping):
+        return parse(_tree_of_mapping(source))
+    return load(None if source is None else Path(source))
+
+
+def _tree_of_mapping(source: Mapping[str, Any]) -> Tree:
+    """A script may have read a run's config.yaml by itself."""
+    return upgrade_config(source) if is_stored_config(source) else dict(source)
 
 
 def with_absolute_paths(config: AnyConfig) -> AnyConfig:
@@ -443,7 +451,7 @@ def dump(config: Config) -> str:
         train = {key: value for key, value in tree["train"].items() if key in (*changed["train"], *_KEYS_OF_ANY_LOOP)}
         unused = {name for name in ("data", "model", "optimizer") if name not in changed}
         tree = {name: section for name, section in tree.items() if name not in unused} | {"train": train}
-    return FORMAT_LINE + write_yaml(mask_secrets(tree))
+    return write_stored_config(mask_secrets(tree))
 
 
 def dump_changes(config: Config) -> str:
@@ -452,7 +460,12 @@ def dump_changes(config: Config) -> str:
     for section, key, alternative in EXCLUSIVE_KEYS:
         if tree.get(section, {}).get(key) is not None:
             tree[section].pop(alternative, None)  # the key unsets it
-    return write_yaml(mask_secrets(tree))
+    return write_stored_config(mask_secrets(tree))
+
+
+def write_stored_config(tree: Tree) -> str:
+    """Returns nested dicts as YAML that begins with their format."""
+    return write_yaml({"format": FORMAT} | tree)
 
 
 def dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -508,6 +521,12 @@ def parse_config_text(content: bytes, *, called: str) -> Tree:
     return tree
 
 
+def read_config(content: bytes, *, called: str, folder: Path | None = None) -> Tree:
+    """Does the same, and upgrades them to today's format. `folder` is that of the file, if it is local."""
+    tree = parse_config_text(content, called=called)
+    return upgrade_config(tree, called=called, is_format_9=shows_format_9(content, folder))
+
+
 def _read_config_file(path: Path) -> Tree:
     try:
         with path.open("rb") as file:
@@ -518,7 +537,7 @@ def _read_config_file(path: Path) -> Tree:
         raise ConfigError(f"{path} is a folder, not a config file; use --run-dir for the folder of a run") from None
     except (OSError, ValueError) as error:  # ValueError: the path contains a NUL
         raise ConfigError(f"cannot read the config file {path}: {getattr(error, 'strerror', error)}") from None
-    return parse_config_text(content, called=str(path))
+    return read_config(content, called=str(path), folder=path.parent)
 
 
 def _parse_override(override: str) -> Tree:

@@ -45,13 +45,6 @@ class Section(BaseModel):
     meaning: ClassVar[Meaning] = Meaning()  # the default for this section's keys
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True, allow_inf_nan=False)
 
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Gives their defaults to keys that did not exist when a sweep pickled this section."""
-        defaults = {
-            name: field.get_default(call_default_factory=True) for name, field in type(self).model_fields.items()
-        }
-        super().__setstate__({**state, "__dict__": defaults | state["__dict__"]})
-
     @field_validator("*", mode="before")
     @classmethod
     def _allow_empty_section(cls, value: Any, info: ValidationInfo) -> Any:

@@ -12,7 +12,6 @@ from ray_gossip.events.records import Notice
 from ray_gossip.text import format_count
 
 _FOLDER_KEYS = [
-    "find_splits_by",
     "train_split",
     "val_split",
     "skip",
@@ -38,7 +37,7 @@ _UNSUPPORTED_BY_HIVEMIND = [
     "delay",
 ]
 _KEYS_OF_ROUNDS = [
-    *("min_group_size", "alpha", "steps", "seconds", "delay", "overlap", "schedule", "compression", "fragments"),
+    *("min_group_size", "alpha", "steps", "seconds", "delay", "schedule", "compression", "fragments"),
     *("warmup_rounds", "exact_every", "consensus_target", "outer", "matchmaking_s"),
 ]
 _WITHOUT_MOMENTUM = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam", "Adagrad", "Adadelta", "Adafactor")
@@ -136,7 +135,7 @@ def _skipped_by_hivemind(config: Config) -> Iterator[SkippedSetting]:
         yield SkippedSetting(keys, "checkpoint.* is skipped: engine=hivemind makes no checkpoints")
     for name in _UNSUPPORTED_BY_HIVEMIND:
         key, value = f"gossip.{name}", getattr(config.gossip, name)
-        if value not in (GossipConfig.model_fields[name].default, "none", "if_auto"):
+        if value not in (GossipConfig.model_fields[name].default, "none"):
             yield SkippedSetting((key,), f"{key}={value} is skipped: engine=hivemind has no such setting")
 
 
@@ -156,7 +155,7 @@ def _skipped_gossip_settings(config: Config) -> Iterator[SkippedSetting]:
         names += ["low_rank"] if gossip.fixed_rank else []
         reasons |= dict.fromkeys(names, "with gossip.group_size=1, peers average only at the end")
     if gossip.averages_gradients:
-        names = ["group_size", "steps", "delay", "overlap", "equal_steps", "schedule"]
+        names = ["group_size", "steps", "delay", "equal_steps", "schedule"]
         names += ["rescale", "normalized_optimizers", "average_second_moments"]
         reasons |= dict.fromkeys(names, "with gossip.average=gradients, all peers average at every step")
 

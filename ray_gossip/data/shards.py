@@ -45,8 +45,7 @@ def deal(labels: Tensor, num_shards: int, *, config: DataConfig | None = None, s
         raise ConfigError(f"data.shards={config.shards} splits by class, but {has}: set data.shards=iid or by_size")
     order = torch.randperm(num_samples, generator=torch.Generator().manual_seed(seed), device="cpu")
     if config.shards == "dirichlet":
-        draw = _balanced_dirichlet_shards if config.dirichlet_balance else _dirichlet_shards
-        return draw(order, labels, num_shards, alpha=config.dirichlet_alpha, seed=seed)
+        return _dirichlet_shards(order, labels, num_shards, alpha=config.dirichlet_alpha, seed=seed)
     if config.shards == "by_size":
         sizes = np.fromiter(islice(cycle(config.shard_sizes), num_shards), dtype=np.float64)
         return _fill_small_shards([*torch.split(order, _proportions_to_counts(sizes / sizes.sum(), num_samples))])
@@ -67,17 +66,9 @@ def class_counts(labels: Tensor, *, num_classes: int | None) -> tuple[int, ...]:
 
 
 def _dirichlet_shards(order: Tensor, labels: Tensor, num_shards: int, *, alpha: float, seed: int) -> list[Tensor]:
-    """Draws proportions for each class (Hsu et al., Measuring the Effects of Non-Identical Data Distribution, 2019)."""
-    random = np.random.default_rng(seed)
-    classes = _split_by_class(order, labels)
-    counts = [_proportions_to_counts(random.dirichlet(np.full(num_shards, alpha)), len(each)) for each in classes]
-    return _fill_small_shards(_deal_classes(classes, counts))
+    """Draws proportions for each class (Hsu et al., Measuring the Effects of Non-Identical Data Distribution, 2019).
 
-
-def _balanced_dirichlet_shards(
-    order: Tensor, labels: Tensor, num_shards: int, *, alpha: float, seed: int
-) -> list[Tensor]:
-    """Does the same with shards of at least half the mean size, by the rule of Vogels et al. (epfml/relaysgd).
+    Each shard has at least half the mean size, by the rule of Vogels et al. (epfml/relaysgd).
 
     Each block of shards splits its own part of the samples, and draws again until none is too small. With a tiny alpha
     and few classes that would never end, so after `_MAX_DRAWS` the largest shards fill up the small ones.

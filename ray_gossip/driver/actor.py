@@ -80,7 +80,7 @@ class PeerDescription(NamedTuple):
     latest: Reports  # its latest record of each kind
     is_running: bool  # a driver has called `run`
     loopback: bool
-    sources: Sources | None = None  # of the user's modules; earlier versions tell none
+    sources: Sources  # of the user's modules
 
 
 # A call in the group "control" may wait for the final round. Only a stuck process delays the group "heartbeat".

@@ -72,8 +72,6 @@ class OutputCollector:
 
     def watch(self, actor: Any, *, peer_index: int, node_id: str) -> None:
         """Collects the output of a new actor, or of one that is taken over."""
-        if not hasattr(actor, "read_output_and_files") and not hasattr(actor, "read_output"):
-            return  # an earlier version has started it
         actor_id = actor._actor_id.hex()
         if actor_id not in self._sources:
             self._add_source(actor_id, peer_index, node_id, dict.fromkeys(STREAMS, 0))
@@ -117,10 +115,8 @@ class OutputCollector:
         source.is_last = is_last
         requests = {stream: reader.next_request(is_last=is_last) for stream, reader in source.readers.items()}
         copied = source.files.copied
-        if hasattr(source.actor, "read_output_and_files"):
+        if source.actor is not None:
             source.answer = source.actor.read_output_and_files.remote(requests, copied)
-        elif source.actor is not None:  # of a version without `peer.log_dir`
-            source.answer = source.actor.read_output.remote(requests)
         elif source.node_id:
             source.answer = on_node(_read_output_of_dead_actor, source.node_id).remote(actor_id, requests, copied)
         else:  # its node was lost before it started

@@ -67,8 +67,8 @@ class Finding:
         return replace(self, is_fatal=False, error=None)
 
     def as_json(self) -> dict[str, Any]:
-        """Returns the finding with the released keys of `doctor --json`."""
-        return {"where": self.where, "what": self.problem, "mend": self.fix, "is_fatal": self.is_fatal}
+        """Returns the finding for `doctor --json`."""
+        return {"where": self.where, "problem": self.problem, "fix": self.fix, "is_fatal": self.is_fatal}
 
 
 def raise_first_fatal_finding(findings: Iterable[Finding]) -> list[Finding]:

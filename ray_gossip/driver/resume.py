@@ -31,12 +31,12 @@ from ray_gossip.config import (
     replace_values,
     to_config,
 )
-from ray_gossip.config.factory import GPT_NAMES
 from ray_gossip.config.loading import dotted_items, load, load_onto, with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record, RunResumed
+from ray_gossip.migrations import FormatError
 from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import resume_command
 from ray_gossip.system.storage import is_ray_job, is_uri, join_path
@@ -123,12 +123,6 @@ class ResumePoint:
     changes_for_steps: Sequence[str] = ()  # changed keys that have no effect unless the run takes another step
     notices: list[str] = field(default_factory=list)
 
-    def keep_shards(self, config: Config) -> Config:
-        """Returns the config with the checkpoint's unbalanced Dirichlet shards, if the run's saved config is gone."""
-        if self.manifest is None or self.log_dir is not None or config.data.shards != "dirichlet":
-            return config
-        return config if self.manifest.dirichlet_balance else replace_values(config, {"data.dirichlet_balance": False})
-
     def peer_resume_sources(self, num_peers: int) -> list[ResumeSource]:
         if self.place is None or self.manifest is None:
             return []
@@ -175,9 +169,6 @@ def config_for_resume(
     if saved is None:
         return to_config(source) if isinstance(source, Mapping) else load(source, overrides), []
     config = load_onto(saved, source, overrides)
-    for section, name in (("model", "gpt"), ("data", "text")):  # a checkpoint names the model as its run did
-        if getattr(config, section).name == name and (factory := getattr(saved, section).factory) in GPT_NAMES:
-            config = replace_values(config, {f"{section}.factory": factory})
     key = saved.train.length_key
     length = getattr(saved.train, key)
     is_overridden = any(name in LENGTH_KEYS for name in load_unvalidated_tree(None, overrides).get("train") or ())
@@ -252,13 +243,7 @@ def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMM
 def _changes_to_finished_run(config: Config, run_dir: Path) -> dict[str, str]:
     """Returns those of `_changes_by_key` that a finished run cannot take unless it trains on."""
     changes = _changes_by_key(read_run_config(run_dir), config)
-
-    # A value that an earlier version has stored may be read as another, but to repeat it is no change.
-    stored = dict(dotted_items(load_unvalidated_tree(run_dir / "config.yaml")))
-    repeated = {key for key, value in dotted_items(config.model_dump(mode="json")) if (key, value) in stored.items()}
-    return {
-        key: text for key, text in changes.items() if key not in repeated and not key.startswith(_KEYS_OF_FINISHED_RUN)
-    }
+    return {key: text for key, text in changes.items() if not key.startswith(_KEYS_OF_FINISHED_RUN)}
 
 
 def prepare_starting_point(
@@ -449,10 +434,13 @@ def latest_usable_manifest(
 
 
 def _previous_config(run_dir: Path) -> Config | None:
-    """Returns the config that the run last used, or None if another version wrote it with other keys."""
-    with contextlib.suppress(ConfigError):
+    """Returns the config that the run last used, or None if it is missing or damaged. Raises FormatError."""
+    try:
         return read_run_config(run_dir)
-    return None
+    except FormatError:
+        raise
+    except ConfigError:
+        return None
 
 
 def end_unfinished_log_line(events: Path) -> None:

@@ -321,7 +321,7 @@ class Run:
     def _notice_changed_code(self) -> Iterator[Notice]:
         assert self._live_peers
         assert self._lease is not None
-        changed = changed_modules(next(iter(self._live_peers.values())).description.sources or {})
+        changed = changed_modules(next(iter(self._live_peers.values())).description.sources)
         if self._terms != COMMAND_LINE and self._lease.may_script_differ():
             changed.append("this script")
         if changed:

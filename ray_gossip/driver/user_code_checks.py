@@ -35,10 +35,10 @@ from ray_gossip.config.factory import (
     bind_loop_arguments,
     check_positional_arguments,
     import_callable,
-    resolve_name,
     signature_or_none,
 )
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.migrations.configs import upgrade_function_name
 from ray_gossip.system.installation import has_torch
 from ray_gossip.text import did_you_mean_suffix
 
@@ -52,7 +52,7 @@ _PROGRAM = f"import json, sys; sys.path[:] = json.loads(sys.argv.pop()); from {_
 def check_functions_in_source(config: Config, factories: Factories = NAMED) -> None:
     """Checks that each named function exists and accepts its arguments, as far as its source code shows."""
     for key, name, check_signature in _functions_named_in_config(config, factories):
-        module_name, _, path = resolve_name(name).partition(":")
+        module_name, _, path = upgrade_function_name(name).partition(":")
         label = f"{key}={name}"
         module = _find_module(label, module_name)
         if module is None:

@@ -6,7 +6,6 @@ sentence and into advice.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Annotated, Any, NamedTuple
@@ -54,12 +53,6 @@ class Code(str, Enum):
     # The parameters cannot be averaged.
     NOT_FINITE = CodeInfo("not finite", "its parameters are not finite", _DIVERGED, is_lasting=True)
     MEAN_NOT_FINITE = CodeInfo("the group's mean is not finite", advice=_DIVERGED, is_lasting=True)
-    OUT_OF_RANGE = CodeInfo(  # only in the records of earlier versions
-        "its parameters are beyond the range of gossip.compression,",
-        "its parameters are beyond the range of gossip.compression, {}",
-        "set gossip.compression=none, or lower the learning rate",
-        is_lasting=True,
-    )
     OTHER_MODEL = CodeInfo(
         "averages tensors of another size: not the same model",
         advice="give all peers the same model.name or model.factory",
@@ -152,6 +145,12 @@ class Code(str, Enum):
     NOT_SENT = CodeInfo("nothing was sent", "nothing was sent:", is_counted=False)
 
     # Only stored runs have these.
+    OUT_OF_RANGE = CodeInfo(
+        "its parameters are beyond the range of gossip.compression,",
+        "its parameters are beyond the range of gossip.compression, {}",
+        "set gossip.compression=none, or lower the learning rate",
+        is_lasting=True,
+    )
     BAD_ANSWER = CodeInfo(
         "gives an answer that nobody understands", "sent an invalid answer", _OTHER_RELEASE, is_lasting=True
     )
@@ -219,13 +218,3 @@ def general_cause_texts(causes: Iterable[Cause]) -> list[str]:
             subject = "" if peer_index is None else "a peer "
             texts.add(subject + describe_causes([Cause(code, "...")]))
     return sorted(texts)
-
-
-def parse_causes(line: str) -> Causes:
-    """Returns the causes, without details, of a line that was stored without its codes."""
-    causes: list[Cause] = []
-    for clause in filter(None, re.split(r"; |: (?=peer-\d)", line)):
-        peer = re.match(r"peer-(\d+) ", clause)
-        codes = [code for code in Code if code.info.name in clause] or [Code.OTHER]
-        causes += [Cause(code, peer_index=int(peer[1]) if peer else None) for code in codes]
-    return tuple(causes)

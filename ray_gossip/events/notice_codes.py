@@ -1,4 +1,4 @@
-"""The codes of all notices. Configs and run folders store them: do not rename or remove one.
+"""The codes of all notices. Configs store them in `silence`, so a removed one needs a migration.
 
 `make reference` turns the comments into the headings and rows of `docs/reference/notices.md`.
 """
@@ -20,7 +20,7 @@ NoticeCode = Literal[
     "unused_gpus",  # a peer trains on fewer GPUs or processes than it has
     "torch_release",  # a feature is off, because the installed torch lacks a private name
     "sweep_settings",  # a sweep skips points, does not vary a key, or has a doubtful objective
-    "saved_password",  # only in earlier versions: a sweep now refuses a URI with a password
+    "removed_setting",  # a file has a setting that no longer exists, and the nearest one is used
     # The built-in loop
     "data",  # what was found, skipped or assumed while the data was read
     "data_download",  # how much of the data set has been downloaded
@@ -104,7 +104,6 @@ NoticeCode = Literal[
     "late_error",  # the loop has failed after its training, or while its peer was leaving
     # Checkpoints
     "resume",  # where a run begins, and which checkpoints or settings it cannot use
-    "no_checkpoints",  # not all nodes can use their folder; only in the events of versions up to 0.4
     "incomplete_checkpoint",  # a checkpoint does not count, or cannot be completed
     "checkpoint_lacks_peer",  # checkpoints leave out a peer
     "checkpoint_lacks_optimizer",  # the optimizer's state cannot be saved

@@ -364,7 +364,7 @@ class Notice(Record):
     """A message for the user, such as a setting that was skipped. `peer_index` is -1 if it concerns the swarm."""
 
     text: str
-    code: str | None = None  # see the list of notices; runs of earlier versions have notices without one
+    code: str | None = None  # see the list of notices
     kind: str | None = None  # of a warning, as in summary.json
     took_s: float | None = None  # how long a restart took
     dropped_s: float | None = None  # of its own training, for a model into which more has gone

@@ -42,8 +42,6 @@ def find_class_folders(config: DataConfig) -> ClassFolders:
     with report_unreadable_folder():
         if config.train_split is not None:
             train, test = _read_named_splits(root, config.train_split, config.val_split)
-        elif config.find_splits_by == "name":
-            train, test = _find_splits_by_name(root)
         else:
             train, test, notices = _find_or_assume_layout(root)
         notices += _describe_unread(root, [*_all_folders(train), *_all_folders(test)])
@@ -99,7 +97,7 @@ def _match_pattern(root: Folder, key: str, pattern: str) -> _Classes:
 
 
 def _find_splits_by_name(root: Folder) -> tuple[_Classes, _Classes]:
-    """Stored runs resume by this rule, so it must not change."""
+    """Takes only folders such as train/ and val/ in the root for splits. Without them, each folder is a class."""
     top = root.children
 
     def find(*words: str) -> list[Folder]:

@@ -14,6 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
+from ray_gossip.migrations import FORMAT
+from ray_gossip.migrations.checkpoints import upgrade_averaging_state, upgrade_saved_state
 from ray_gossip.state.checkpoint_state import random_states, set_random_states
 from ray_gossip.state.optimizers.optimizer_state import (
     match_parameter_strides,
@@ -23,7 +25,7 @@ from ray_gossip.state.optimizers.optimizer_state import (
 from ray_gossip.state.sharded_state import is_sharded, shard_like
 from ray_gossip.state.tensors.named_tensors import load_saved_state, strip_wrapper_prefix
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
-from ray_gossip.swarm.joining.averaging_state import AveragingState, split_stored_vector
+from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.peer_engine import PeerEngine
 from ray_gossip.system.state_dicts import metadata_of, with_metadata
 
@@ -55,7 +57,7 @@ class LoopCheckpointState:
     Attributes:
         local_step: the step at which the state was saved.
         user_state: what the loop added to the state. None for a new run.
-        averaging_state: see `averaging_state.py`. Earlier versions have stored it as one vector.
+        averaging_state: see `averaging_state.py`.
         round: the latest round that had begun.
         generation: of the weights. None for the built-in loop, which never changes them by itself.
         check_memory: called with a number of bytes before they are copied. It may raise if memory is short.
@@ -99,7 +101,9 @@ class LoopCheckpointState:
             UserError: it is no such state, or belongs to another model or optimizer.
         """
         try:
-            state = state if rank == 0 else {**state, "random": None}
+            state = upgrade_saved_state(state, called="join(resumed=...)")
+            if rank > 0:
+                state["random"] = None
             return cls(model, optimizer, state=state, positions=[state["samplers"]])
         except _MISMATCH_ERRORS as error:
             raise UserError(
@@ -134,18 +138,16 @@ class LoopCheckpointState:
     @classmethod
     def from_snapshot(cls, trainer: SavedTrainer, state: Mapping[str, Any], *, is_own: bool) -> LoopCheckpointState:
         """Loads the state of a peer of the built-in loop: this one's before it moved, or one of another swarm."""
-        common = {key: value for key, value in state.items() if key not in ("random", "data_digest")}
-        saved = cls(trainer.model, None, state=common, positions=[saved_positions(state)], trainer=trainer)
+        common = upgrade_saved_state(state, called="the snapshot") | {"random": None, "data_digest": None}
+        saved = cls(trainer.model, None, state=common, positions=[common["samplers"]], trainer=trainer)
         if not is_own:
             saved.averaging_state = None
         return saved
 
     def restore_averaging_state(self, engine: PeerEngine) -> None:
-        saved = self.averaging_state
-        if isinstance(saved, Tensor):
-            saved = split_stored_vector(saved, num_parameters=engine.network.shape.num_parameters)
-        if saved is not None:
-            engine.load_averaging_state(saved)
+        if self.averaging_state is not None:
+            num_parameters = engine.network.shape.num_parameters
+            engine.load_averaging_state(upgrade_averaging_state(self.averaging_state, num_parameters=num_parameters))
             engine.network.first_round = self.round + 1
 
     def restore_rng_and_hook_optimizer(self) -> None:
@@ -183,6 +185,7 @@ class LoopCheckpointState:
             model = self._model_state(may_skip=on_optimizer_error is not None)
             of_trainer = {} if trainer is None else copy_state_to_cpu(trainer.state_dict(), check=self.check_memory)
         return {
+            "format": FORMAT,
             "local_step": local_step,
             "samples": samples,
             "model": model,
@@ -256,10 +259,10 @@ class LoopCheckpointState:
             self._optimizer.load_state_dict(state["optimizer"])
         self._random = random
         self.local_step = local_step
-        self.user_state = dict(state.get("own", {}))
+        self.user_state = dict(state["own"])
         self.averaging_state = kept
-        self.round = int(state.get("round", -1))
-        self.generation = int(state.get("generation", 0)) if self._trainer is None else None
+        self.round = int(state["round"])
+        self.generation = int(state["generation"]) if self._trainer is None else None
 
     def _select_own_shards(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the state with this rank's parts of the whole tensors that it holds."""
@@ -280,18 +283,13 @@ class LoopCheckpointState:
 
 
 def load_positions(resumed: ResumeSource) -> list[Sequence[Mapping[str, Any]]]:
-    """Returns the `saved` of `PeerWork`. Earlier versions have stored a part of the position in each peer's file."""
+    """Returns the `saved` of `PeerWork`. Without the swarm's position, each peer's file has a part of it."""
     if resumed.positions is not None:
         return [resumed.positions]
     files = (
         load_peer_file(resumed.place, resumed.checkpoint_step, name, only="samplers") for name in resumed.sampler_files
     )
-    return [saved_positions(file) for file in files]
-
-
-def saved_positions(state: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Returns the loaders' positions in a saved state. Older checkpoints of the built-in loop use another key."""
-    return list(state.get("samplers", [state["sampler"]] if state.get("sampler") else []))
+    return [file["samplers"] for file in files]
 
 
 class _RefuseCollectives(TorchDispatchMode):

@@ -15,7 +15,6 @@ from torch import distributed, nn
 from torch.optim import Optimizer
 
 from ray_gossip.config import Config, replace_values, to_config
-from ray_gossip.config.gossip import PLAIN_MEAN, values_before_low_rank
 from ray_gossip.errors import UserError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice
@@ -36,6 +35,7 @@ from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.swarm_entry import enter_swarm, start_swarm, watching_user_loop
 from ray_gossip.loop.uncounted_steps import trainable_parameter_ids
+from ray_gossip.migrations.configs import settings_of_saved_state
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.swarm.access.auth_tokens import OPEN, Secret
@@ -236,16 +236,7 @@ def join_without_driver(
 
 def _keep_behaviour_of_saved_state(config: Config, resumed: Mapping[str, Any]) -> Config:
     """Lets a run that began without the gain, equal steps or low rank go on so, unless the config says otherwise."""
-    given, kept = config.gossip.model_fields_set, dict[str, Any]()
-    if not resumed.get("rescale") and "rescale" not in given:
-        kept |= PLAIN_MEAN
-    if resumed.get("equal_steps", "if_auto") == "if_auto":
-        kept["equal_steps"] = "if_auto"
-    if "low_rank" not in resumed:
-        kept |= values_before_low_rank(vars(config.gossip))
-    elif resumed["low_rank"] is False:
-        kept["low_rank"] = False
-    values = {f"gossip.{key}": value for key, value in kept.items() if key not in given}
+    values = settings_of_saved_state(resumed, vars(config.gossip), given=config.gossip.model_fields_set)
     if not values:
         return config
     # The other sections stay out of it, or `emulate` would be checked against the default of `swarm.num_peers`.

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Mapping, Sized
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from ray_gossip.errors import UserError
-from ray_gossip.events.records import Outcome, Progress, RoundReport
+from ray_gossip.events.records import Outcome, RoundReport
 from ray_gossip.loop.runtime import PeerRuntime
-from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.work.loader import EvalLoader, PeerLoader
 from ray_gossip.loop.work.rank_shards import RankSampler
 from ray_gossip.loop.work.sampler import PeerSampler
@@ -24,14 +23,6 @@ from ray_gossip.loop.work_factory import WorkFactory
 from ray_gossip.state.tensors.device import standalone_device
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.system.loop_files import LOG_DIR_VARIABLE
-
-_Result = TypeVar("_Result")
-
-# These are not meant for scripts, so `dir` omits them.
-_UNLISTED = {
-    *("runtime", "begin_at", "on_speaker", "progress"),
-    *("averaged", "has_begun", "has_stepped_or_left", "status", "swarm_client"),
-}
 
 
 class LoopPeer:
@@ -374,24 +365,3 @@ class LoopPeer:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.leave(agree=error is None)
-
-    def __dir__(self) -> list[str]:
-        """Lists the members that a notebook or a shell offers for completion."""
-        return [name for name in super().__dir__() if name not in _UNLISTED]
-
-    # Existing scripts may use these members of the runtime.
-
-    averaged = property(lambda self: self.runtime.averaged)
-    has_begun = property(lambda self: self.runtime.has_begun)
-    has_stepped_or_left = property(lambda self: self.runtime.has_stepped_or_left)
-    status = property(lambda self: self.runtime.status)
-    swarm_client = property(lambda self: self.runtime.swarm_client)
-
-    def begin_at(self, local_step: int, **work: Any) -> None:
-        self.runtime.begin_at(local_step, **work)
-
-    def on_speaker(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
-        return self.runtime.call_on_rank_zero(action, name=name)
-
-    def progress(self) -> Sequence[Progress]:
-        return self.runtime.take_progress()

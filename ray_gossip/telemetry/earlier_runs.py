@@ -12,6 +12,7 @@ from pathlib import Path
 from ray_gossip.config import mask_secrets, parse_config_text, write_yaml
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress, Reported, RoundReport
+from ray_gossip.migrations.runs import upgrade_summary
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry.outputs.log_files import LOG_PATTERNS
 from ray_gossip.telemetry.state.saved_state import STATE_FILE
@@ -98,8 +99,9 @@ def set_results_aside(run_dir: Path) -> int:
     if (run_dir / "config.yaml").exists():
         content = (run_dir / "config.yaml").read_bytes()
         with contextlib.suppress(ConfigError):  # a damaged file is kept as it is
-            if (masked := mask_secrets(tree := parse_config_text(content, called="config.yaml"))) != tree:
-                content = write_yaml(masked).encode()  # earlier versions saved the secrets
+            tree = parse_config_text(content, called="config.yaml")
+            if mask_secrets(tree) != tree:  # no copy of a secret may outlast the original
+                content = write_yaml(mask_secrets(tree)).encode()
         write_atomically(run_dir / numbered_name("config.yaml", number), content)
 
     _move_results(run_dir, source=None, target=number)
@@ -120,8 +122,9 @@ def read_summary_of_model(run_dir: Path, number: int | None = None) -> Summary |
 
 
 def _read_finished_summary(run_dir: Path, number: int | None) -> Summary | None:
+    file = run_dir / numbered_name("summary.json", number)
     try:
-        summary: Summary = json.loads((run_dir / numbered_name("summary.json", number)).read_bytes())
+        summary = upgrade_summary(json.loads(file.read_bytes()), called=str(file))
         return summary if summary["model"] else None
     except (OSError, ValueError, KeyError, TypeError):
         return None

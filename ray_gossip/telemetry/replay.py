@@ -16,12 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from ray_gossip.config import Config, load, replace_values
-from ray_gossip.config.data import earlier_folder_values, earlier_shard_values
-from ray_gossip.config.gossip import FORMAT_LINE, earlier_gossip_values
+from ray_gossip.config import Config, load
 from ray_gossip.errors import ConfigError
-from ray_gossip.events import causes
 from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
+from ray_gossip.migrations import FormatError
+from ray_gossip.migrations.runs import upgrade_event, upgrade_summary
 from ray_gossip.telemetry.lease_file import read_lease_file
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.state.saved_state import STATE_FILE, load_state
@@ -167,20 +166,9 @@ def read_run_config(run_dir: Path) -> Config:
     if not file.is_file():
         raise ConfigError(f"{file.parent} holds no readable run: there is no config.yaml in it")
     try:
-        config = load(file)
-        has_format = file.read_bytes().startswith(FORMAT_LINE.encode())
-        earlier = earlier_gossip_values(config.gossip.model_dump(exclude_unset=True), has_format=has_format)
-        values = {f"gossip.{key}": value for key, value in earlier.items()}
-        model = config.model
-        if "pretrained" not in model.model_fields_set and model.factory_hides_num_classes:  # it got no classes then
-            values["model.args"] = {"num_classes": None if "timm" in str(model.factory) else 1000} | model.args
-        if config.data.source.is_image_folder and "find_splits_by" not in config.data.model_fields_set:
-            earlier = earlier_folder_values(has_model_factory=bool(model.factory))
-            values |= {f"data.{key}": value for key, value in earlier.items()}
-        if config.data.shards == "dirichlet":
-            earlier = earlier_shard_values(config.data.model_fields_set)
-            values |= {f"data.{key}": value for key, value in earlier.items()}
-        return replace_values(config, values)
+        return load(file)
+    except FormatError:
+        raise
     except ConfigError as error:
         raise ConfigError(f"{file} cannot be read by this version: {error}") from None
 
@@ -189,7 +177,7 @@ def _read_summary(file: Path) -> dict[str, Any] | None:
     if not file.is_file():
         return None
     try:
-        summary: dict[str, Any] = json.loads(file.read_bytes())
+        summary = upgrade_summary(json.loads(file.read_bytes()), called=str(file))
         for warning in summary["troubles"]:
             validate_dataclass(RunWarning, warning)
         summary["model"], summary["consensus_distance"]  # raises KeyError if one is missing
@@ -215,7 +203,7 @@ def _parse_complete_lines(file: IO[bytes]) -> Iterator[Record | None]:
 def _parse_record(line: bytes) -> Record | None:
     """Parses a line, or returns None. Reads null as nan, and ignores fields that another version added."""
     try:
-        values = _upgrade_legacy_event(json.loads(line))
+        values = upgrade_event(json.loads(line))
         kind = _KINDS[values["event"]]
         known = _fields_by_name(kind)
         taken = {name: _null_to_nan(value, known[name]) for name, value in values.items() if name in known}
@@ -229,21 +217,6 @@ def _fields_by_name(kind: Any) -> dict[str, dataclasses.Field[Any]]:
     return {field.name: field for field in dataclasses.fields(kind)}
 
 
-def _upgrade_legacy_event(values: dict[str, Any]) -> dict[str, Any]:
-    """Adds the codes to an event of a version that stored only sentences."""
-    if values["event"] == "RoundReport" and "causes" not in values:
-        values["causes"] = causes.parse_causes(values["cause"])
-    elif values["event"] == "PeerFinished" and "final_causes" not in values:
-        values["final_causes"] = causes.parse_causes(values["final_cause"])
-    elif values["event"] == "Saved" and "has_diverged" not in values:
-        values["has_diverged"] = "not finite" in values.get("cause", "")
-    elif values["event"] == "Notice" and "code" not in values:
-        for code, pattern in _OLD_NOTICES.items():
-            if found := re.match(pattern, values["text"], re.DOTALL):
-                return {**values, "code": code, **found.groupdict()}
-    return values
-
-
 def _null_to_nan(value: Any, field: dataclasses.Field[Any]) -> Any:
     # an unknown value would be absent, so null is nan
     if value is None and (field.type == "float" or field.default is None):
@@ -253,10 +226,4 @@ def _null_to_nan(value: Any, field: dataclasses.Field[Any]) -> Any:
     return value
 
 
-_OLD_NOTICES = {  # the sentences that earlier versions stored: do not change them
-    "warning": "trouble: ",
-    "began_apart": "this peer began with another model than",
-    "restored": "the training has diverged",
-    "restarted": r".*another one took its place after (?P<took_s>[\d.]+) s",
-}
 _KINDS = {**KINDS, SwarmRound.__name__: SwarmRound}

@@ -72,7 +72,7 @@ def _effective_groups(config: Config) -> dict[str, Any]:
 def _effective_rounds(config: Config) -> dict[str, Any]:
     """Returns the values that the keys of the pace resolve to, which the notice `pace` also describes."""
     gossip = config.gossip
-    values: dict[str, Any] = {"overlap": True, "delay": gossip.fixed_delay}
+    values: dict[str, Any] = {}
     if gossip.steps == "auto" and not gossip.has_auto_interval:
         values["steps"] = gossip.interval_steps_or_default
     if not gossip.is_compressed:

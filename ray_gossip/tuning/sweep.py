@@ -9,10 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from ray_gossip import config as configs
-from ray_gossip.config.data import earlier_folder_values, earlier_shard_values
-from ray_gossip.config.data_sources import find_source
-from ray_gossip.config.gossip import FORMAT_LINE, earlier_gossip_values
-from ray_gossip.config.loading import EXCLUSIVE_KEYS, Tree, apply_overrides, with_absolute_paths
+from ray_gossip.config.loading import (
+    EXCLUSIVE_KEYS,
+    Tree,
+    apply_overrides,
+    read_config,
+    with_absolute_paths,
+    write_stored_config,
+)
 from ray_gossip.errors import ConfigError, mask_secret_patterns
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
@@ -67,22 +71,20 @@ class Sweep(SearchSpace):
         masked = self.with_masked_secrets()
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
         tree = with_absolute_paths(masked.settings).model_dump(mode="json") | {"space": space}
-        return FORMAT_LINE + configs.write_yaml(tree)
+        return write_stored_config(tree)
 
     def with_earlier_defaults_of(self, saved: Sweep) -> Sweep:
         """Returns the sweep with the defaults of earlier versions, for the unset keys in which `saved` has them."""
         gossip = self.base.gossip
         kept = {
-            key: value
-            for key, value in ({"compression": "none"} | earlier_gossip_values({})).items()
-            if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) == value
+            key: getattr(saved.base.gossip, key)
+            for key in ("compression", "rescale", "average_second_moments", "equal_steps", "low_rank")
+            if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) in ("none", False)
         }
         update: dict[str, Any] = {"gossip": gossip.model_copy(update=kept), "module_path": saved.base.module_path}
-        earlier = earlier_shard_values(())
-        if saved.base.data.find_splits_by == "name":
-            earlier |= earlier_folder_values(has_model_factory=True)
-        unset = earlier.keys() - self.base.data.model_fields_set
-        update["data"] = self.base.data.model_copy(update={key: getattr(saved.base.data, key) for key in unset})
+        if not saved.base.data.skip_masks:
+            unset = {"train_split", "skip_masks", "mean", "std"} - self.base.data.model_fields_set
+            update["data"] = self.base.data.model_copy(update={key: getattr(saved.base.data, key) for key in unset})
 
         tune = self.settings.tune
         if "seeds" not in tune.model_fields_set:
@@ -179,14 +181,7 @@ def read_saved_tree(place: str | None) -> Tree:
         raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume")
     with storage.reraise_as_config_error(f"--resume: cannot read the sweep in {place}"):
         content = storage.read(place, SWEEP_FILE)
-    tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
-    if isinstance(tree.get("gossip"), dict):
-        tree["gossip"] |= earlier_gossip_values(tree["gossip"], has_format=content.startswith(FORMAT_LINE.encode()))
-    data = tree.get("data")
-    if isinstance(data, dict):
-        data |= earlier_shard_values(data)
-    if isinstance(data, dict) and find_source(data.get("name")).is_image_folder and "find_splits_by" not in data:
-        tree["data"] = earlier_folder_values(has_model_factory=bool((tree.get("model") or {}).get("factory"))) | data
+    tree = read_config(content, called=f"{place}/{SWEEP_FILE}")
     if isinstance(tree.get("tune"), dict):
         tree["tune"] = WITHOUT_REPEATS | tree["tune"]
     return tree

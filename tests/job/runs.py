@@ -24,7 +24,7 @@ from tests.job.processes import Process, family, left
 from tests.job.waiting import allowed, wait_for
 
 ROOT = Path(__file__).parents[2]
-COMMAND = [sys.executable, "-m", "ray_gossip.cli"]
+COMMAND = [sys.executable, "-m", "ray_gossip"]
 RUN_S = 170.0  # a run of half a minute, on a machine that is busy
 
 # Makes standard input the controlling terminal of its session, then becomes the command.

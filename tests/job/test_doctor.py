@@ -49,7 +49,7 @@ class BrokenCluster:
     machines: list[str]  # their names
 
     def at(self, where: str, words: str) -> dict[str, Any]:
-        found = [each for each in self.findings if where in each["where"] and words in each["what"]]
+        found = [each for each in self.findings if where in each["where"] and words in each["problem"]]
         assert len(found) == 1, (where, words, self.findings)
         return found[0]
 

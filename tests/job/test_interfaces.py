@@ -44,7 +44,7 @@ def cluster(tmp_path_factory):
 def test_rounds_use_the_named_interface(cluster, tmp_path):
     program, address, workers = cluster
     model = ("model.factory=tests.job.networks:Wide", "model.args.step_s=0", "train.local_steps=200")
-    gossip = ("gossip.steps=1", "gossip.overlap=false", "gossip.compression=none", "swarm.interface=ib*")
+    gossip = ("gossip.steps=1", "gossip.delay=0", "gossip.compression=none", "swarm.interface=ib*")
     before = {name: bytes_sent(workers, name) for name in ("ib0", "eth0")}
     with Run(tmp_path / "run", *TWO_PEERS, *model, *gossip, program=program, address=address) as run:
         assert run.finish().code == 0, run

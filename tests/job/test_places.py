@@ -42,7 +42,7 @@ def test_train_command_succeeds_in_restricted_environment_with_unusual_paths(tmp
     temporary.mkdir()
     kept = {name: os.environ[name] for name in os.environ if not name.startswith(("RAY_", "HOME", "TMPDIR"))}
     environment = {**kept, "TMPDIR": str(temporary), "HOME": "/dev/null", "PYTHONIOENCODING": "ascii"}
-    command = [sys.executable, "-m", "ray_gossip.cli", "train", *SHORT, "--run-dir", "my run"]
+    command = [sys.executable, "-m", "ray_gossip", "train", *SHORT, "--run-dir", "my run"]
     (tmp_path / "sitecustomize.py").write_text(LACKS)  # which each Python of the run begins with
     environment["PYTHONPATH"] = f"{tmp_path}:{ROOT}"
     with subprocess.Popen(

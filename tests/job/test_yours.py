@@ -28,7 +28,7 @@ def folder(tmp_path: Path) -> Path:
 
 def test_custom_transformer_and_dataset_train_from_config(ray: str, folder: Path) -> None:
     cluster = {"RAY_ADDRESS": ray}
-    waits = ("gossip.overlap=false", "gossip.matchmaking_s=20")  # otherwise a busy machine has fewer rounds
+    waits = ("gossip.delay=0", "gossip.matchmaking_s=20")  # otherwise a busy machine has fewer rounds
     words = [SCRIPT, "train", "charlm/config.yaml", *waits, "--run-dir", "run", "--json"]
     done = finish_in(folder, words, environment=cluster)
     assert done.returncode == 0, done

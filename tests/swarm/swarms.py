@@ -39,7 +39,7 @@ class Ended:
 
 def blocking(num_peers: int, *overrides: str) -> Config:
     """Returns a config with a round at every step and no overlap, so that a test counts only rounds."""
-    fixed = ("gossip.steps=1", "gossip.overlap=false", f"swarm.num_peers={num_peers}", "swarm.final_s=20")
+    fixed = ("gossip.steps=1", "gossip.delay=0", f"swarm.num_peers={num_peers}", "swarm.final_s=20")
     return config.load(overrides=[*fixed, *overrides])
 
 

@@ -131,7 +131,7 @@ def read_counts(_):
 
 def check_builtin_loop(overrides):
     overrides = [f"model.factory={__name__}:make_model", "swarm.num_peers=2", "train.local_steps=40", *overrides]
-    blocking = ["gossip.steps=2", "gossip.overlap=false"]  # steps on the stand-in are far shorter than a round
+    blocking = ["gossip.steps=2", "gossip.delay=0"]  # steps on the stand-in are far shorter than a round
     with start_workers(config.load(overrides=["swarm.gpus_per_peer=1", *blocking, *overrides])) as peers:
         records, _ = peers.call_all(run)
         counts = peers[0].call(read_counts)
@@ -435,7 +435,7 @@ def train_two_sharded_peers():
     torch.cuda.set_device(distributed.get_rank())
     model = fsdp.fully_shard(make_model().cuda(), mesh=pretend_machines([2, 2], device_type="cuda"))
     optimizer = torch.optim.AdamW(model.parameters())
-    gossip = {"steps": 2, "overlap": False, "compression": "4bit"}
+    gossip = {"steps": 2, "delay": 0, "compression": "4bit"}
     model, peer = ray_gossip.join_torchrun(model, config={"gossip": gossip})
     for _ in range(8):
         optimizer.zero_grad()

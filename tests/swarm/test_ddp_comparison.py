@@ -163,7 +163,7 @@ def test_script_with_drawn_habits_has_loss_of_ddp(seed):
 
 @pytest.mark.slow
 def test_script_with_collectives_has_loss_of_ddp_with_other_settings():
-    gossip = {"group_size": 2, "schedule": "random", "overlap": False}
+    gossip = {"group_size": 2, "schedule": "random", "delay": 0}
     habits = Habits(machines=(4,), pause_s=3, slowdown=2, barrier="before", reduces_every=1, overflows=True)
     assert_loss_of_ddp(habits, config={"gossip": gossip})
 

@@ -19,7 +19,7 @@ import ray_gossip
 from benchmarks.support.real_peers import RemotePeer, peer_processes
 from ray_gossip.events.causes import Code
 
-GOSSIP = {"steps": 1, "overlap": False, "matchmaking_s": 2}
+GOSSIP = {"steps": 1, "delay": 0, "matchmaking_s": 2}
 SWARM = {"start_s": 30}
 GONE_S = 10.0
 EXPIRED_S = 60.0  # within which a dead peer counts no more, on busy cores too

@@ -15,7 +15,7 @@ from tests import zoo
 
 pytestmark = pytest.mark.slow
 
-CONFIG = {"gossip": {"steps": 1, "overlap": False, "matchmaking_s": 20}, "swarm": {"final_s": 20, "start_s": 30}}
+CONFIG = {"gossip": {"steps": 1, "delay": 0, "matchmaking_s": 20}, "swarm": {"final_s": 20, "start_s": 30}}
 
 
 class Loop:

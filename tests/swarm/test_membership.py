@@ -211,7 +211,7 @@ def test_peers_of_different_speeds_average_with_interval_in_seconds() -> None:
     ],
 )
 def test_averaging_converges_and_preserves_mean_across_schedules_and_compression(setting: str) -> None:
-    options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.overlap=false", setting)
+    options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.delay=0", setting)
     with start_swarm(options, SIZE) as peers:
         generator = torch.Generator().manual_seed(0)
         start = [0.1 * torch.randn(SIZE, generator=generator) for _ in peers]
@@ -239,7 +239,7 @@ def test_averaging_converges_and_preserves_mean_across_schedules_and_compression
     ],
 )
 def test_single_exact_round_brings_whole_swarm_to_consensus(num_peers: int, others: tuple[str, ...]) -> None:
-    fixed = (f"swarm.num_peers={num_peers}", "gossip.steps=1", "gossip.overlap=false", "gossip.exact_every=2")
+    fixed = (f"swarm.num_peers={num_peers}", "gossip.steps=1", "gossip.delay=0", "gossip.exact_every=2")
     with start_swarm(config.load(None, [*fixed, *others]), SIZE) as peers:
         peers.call_with_per_peer_argument(
             GossipPeer.set_values, list(torch.randn(num_peers, SIZE, generator=torch.Generator().manual_seed(0)))
@@ -255,7 +255,7 @@ def test_single_exact_round_brings_whole_swarm_to_consensus(num_peers: int, othe
 def test_incomplete_exact_round_leaves_parameters_unchanged() -> None:
     """The mean of two out of three is not the swarm's."""
     options = ("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.exact_every=1")
-    with start_swarm(config.load(None, [*options, "gossip.overlap=false", "gossip.matchmaking_s=1"]), SIZE) as peers:
+    with start_swarm(config.load(None, [*options, "gossip.delay=0", "gossip.matchmaking_s=1"]), SIZE) as peers:
         present = RemotePeerGroup(peers[:2])
         for ended in present.call_all(gossip):
             assert ended.report.outcome == "alone"
@@ -270,7 +270,7 @@ def see_samples(peer: GossipPeer, number: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2])
 def test_model_with_fewer_elements_than_peers_is_averaged(size: int) -> None:
-    options = config.load(None, ["swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.overlap=false"])
+    options = config.load(None, ["swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.delay=0"])
     with start_swarm(options, size) as peers:
         peers.call_with_per_peer_argument(
             GossipPeer.set_values, [torch.full((size,), float(value)) for value in (1, 2, 6)]
@@ -291,7 +291,7 @@ def test_initial_peer_with_different_parameters_loads_model_of_first_peer() -> N
 
 @pytest.mark.slow
 def test_outer_momentum_does_not_move_peers_after_they_load_shared_initial_model() -> None:
-    options = settings("swarm.num_peers=3", "gossip.steps=1", "gossip.overlap=false", "gossip.outer=nesterov")
+    options = settings("swarm.num_peers=3", "gossip.steps=1", "gossip.delay=0", "gossip.outer=nesterov")
     with start_swarm(options, SIZE, build=DifferentStartPeer) as peers:
         for _ in range(3):
             peers.call_all(GossipPeer.run_round)

@@ -201,7 +201,7 @@ def test_only_validation_without_a_collective_gets_a_notice():
 
 
 def skip_one_batch(rank):
-    model = GossipDataParallel(nn.Linear(8, 1), config={"gossip": {"steps": 1, "overlap": False}})
+    model = GossipDataParallel(nn.Linear(8, 1), config={"gossip": {"steps": 1, "delay": 0}})
     train(model, 10 - rank)
     store = distributed.distributed_c10d._get_default_store()
     if rank == 0:

@@ -49,7 +49,7 @@ def recorded(folder, peer, rank):
 
 def settings(folder, *overrides):
     model = (f"model.factory={__name__}:Recording", f"model.args={{folder: {folder}}}")
-    rounds = (f"gossip.steps={INTERVAL}", "gossip.overlap=false", f"train.local_steps={STEPS}")
+    rounds = (f"gossip.steps={INTERVAL}", "gossip.delay=0", f"train.local_steps={STEPS}")
     swarm = ("swarm.num_peers=2", "swarm.processes_per_peer=2", "train.report_s=0.01", "data.batch_size=16")
     return config.load(overrides=[*swarm, *model, *rounds, *overrides])
 

@@ -228,7 +228,7 @@ def check_device_and_cpu_average(compression, attributes, notice):
     size = 4 * SIZE if compression == "none" else SIZE  # its slice has four blocks
     changes = torch.randn(2, 16, size, generator=torch.Generator().manual_seed(0))
     changes[:, 6:] = 0.0  # later rounds send what rounding has left out
-    options = pair_config(steps=1, overlap=False, compression=compression)
+    options = pair_config(steps=1, delay=0, compression=compression)
     with start_swarm(options, size, build=functools.partial(VectorPeer, **attributes)) as peers:
         found = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
     mean = changes.sum(dim=1).mean(dim=0)

@@ -183,7 +183,7 @@ def pretend_machines(sizes, device_type="cpu"):
 
 def train_in_lockstep(model, compression, *, interval=INTERVAL, num_steps=STEPS):
     optimizer = adam(model)
-    gossip = {"steps": interval, "overlap": False, "compression": compression}
+    gossip = {"steps": interval, "delay": 0, "compression": compression}
     wrapped, peer = ray_gossip.join_torchrun(model, config={"gossip": gossip})
     losses, reports = [], []
     for step in range(num_steps):
@@ -441,7 +441,7 @@ def rounds_on_simulated_device():
     torch.manual_seed(rank // 2)  # so the second peer downloads the model
     model = shard(nn.Sequential(*(nn.Linear(64, 64) for _ in range(16))), mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, foreach=False)
-    _, peer = ray_gossip.join_torchrun(model, config={"gossip": {"steps": 1, "overlap": False}}, optimizer=optimizer)
+    _, peer = ray_gossip.join_torchrun(model, config={"gossip": {"steps": 1, "delay": 0}}, optimizer=optimizer)
     for parameter in model.parameters():
         parameter.grad = torch.full_like(parameter, rank // 2)
     for _ in range(4):

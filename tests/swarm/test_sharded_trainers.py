@@ -111,7 +111,7 @@ def final_model(worker):
 @pytest.mark.parametrize("loop", [lightning_loop, transformers_loop, accelerate_loop])
 def test_sharded_trainers_average_and_end_with_one_plain_model(loop, tmp_path):
     words = [f"train.loop={__name__}:{loop.__name__}", "swarm.num_peers=2", "swarm.processes_per_peer=2"]
-    words += ["gossip.steps=5", "gossip.overlap=false"]
+    words += ["gossip.steps=5", "gossip.delay=0"]
     words += [] if loop is accelerate_loop else [f"train.loop_args.folder={tmp_path}"]
     with start_workers(config.load(overrides=words)) as peers:
         for peer in peers:

@@ -55,7 +55,7 @@ def load_digits(*, folder):
 
 
 def settings(*overrides):
-    rounds = "gossip.steps=5", "gossip.overlap=false", "optimizer.schedule=constant", "train.local_steps=40"
+    rounds = "gossip.steps=5", "gossip.delay=0", "optimizer.schedule=constant", "train.local_steps=40"
     return config.load(overrides=[*rounds, "swarm.gpus_per_peer=1", "train.eval_every=20", *overrides])
 
 

@@ -56,7 +56,7 @@ def three_ranks_alone():
     distributed.init_process_group("gloo")
     rank, model, found = distributed.get_rank(), new_model(), {}
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-    with ray_gossip.join(model, config={"gossip": {"steps": 2, "overlap": False}}) as peer:
+    with ray_gossip.join(model, config={"gossip": {"steps": 2, "delay": 0}}) as peer:
         found["step"] = train_uneven_epochs(model, optimizer, peer, calls_step=True)
     with ray_gossip.join(model, optimizer=optimizer, config=CONFIG) as peer:
         found["optimizer"] = train_uneven_epochs(model, optimizer, peer, calls_step=False)

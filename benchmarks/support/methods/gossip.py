@@ -24,7 +24,7 @@ def main() -> None:
         host_maddrs=[f"/ip4/{task.ip_address}/tcp/0"],
     )
     reports = [report for _ in training.steps() for report in peer.step()]
-    compute_s = peer.progress()[-1].compute_s
+    compute_s = peer.runtime.take_progress()[-1].compute_s
     peer.leave()
     training.finish(rounds=describe_rounds(reports), compute_s=compute_s)
 

@@ -194,7 +194,7 @@ class Run:
                 resumed=own.saved,
             ) as peer:
                 own.peer_index, own.joined_s, own.saved = peer.peer_index, self.swarm.now_s, None
-                own.network = peer.on_speaker(lambda client: client.network)
+                own.network = peer.runtime.call_on_rank_zero(lambda client: client.network)
                 if own.loads_after_join:
                     self._load_weights(own)
                 for samples in self._batches(peer):

@@ -402,7 +402,7 @@ def predict(
     between_s = gossip.seconds or _interval_steps(gossip, round_s, conditions) * step_s
     # Local steps wait for a late round. On CPUs they also lose the time that the all-reduce takes on their cores.
     stolen_s = 0.0 if conditions.has_gpu else cpu.total_s / conditions.num_cores
-    hidden_s = between_s if gossip.fixed_delay is None else gossip.fixed_delay * step_s
+    hidden_s = between_s if gossip.delay is None else gossip.delay * step_s
     blocked_s = work_s + (max(stolen_s, round_s - hidden_s) if hidden_s else round_s)
     if waiting_bits:
         between_s, blocked_s = step_s, work_s + round_s

@@ -237,7 +237,7 @@ def _warning_lines(config: Config, yours: Prediction, conditions: Conditions) ->
     yield from unused_setting_notices(config)
     if config.emulate.is_enabled:
         yield f"this prediction ignores {config.emulate.describe()}: give --bandwidth and --step-ms"
-    if yours.round_s >= yours.interval_s and gossip.fixed_delay is None and not gossip.has_auto_interval:
+    if yours.round_s >= yours.interval_s and gossip.delay is None and not gossip.has_auto_interval:
         between_s = gossip.seconds or gossip.interval_steps_or_default * conditions.step_s
         twice_s = 2 * yours.round_s  # otherwise any delay makes the next round late
         longer = (

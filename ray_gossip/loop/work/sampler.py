@@ -17,6 +17,7 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.loop.work.ledger import Piece
 from ray_gossip.loop.work.sample_order import sample_indices
 from ray_gossip.loop.work.share import Share, check_amount
+from ray_gossip.migrations.checkpoints import epoch_of_partly_loaded_position
 from ray_gossip.text import format_count
 
 _USUAL_BLOCKS = 4096  # of an epoch
@@ -48,7 +49,7 @@ _NO_MORE_EPOCHS = (
     "sampler.epochs(n) counts from the first epoch, so this second call has nothing left to do: give the total, or use "
     "peer.loader(dataset).epochs(n), which adds n epochs"
 )
-_RESUMES_WITH_EPOCH = "the sampler's state is of an earlier version and lacks its blocks, so epoch {} begins again"
+_RESUMES_WITH_EPOCH = "the sampler's state lacks its blocks, so epoch {} begins again"
 
 
 def sampler_layout(num_samples: int, *, seed: int, shuffle: bool) -> EpochLayout:
@@ -276,7 +277,7 @@ class PeerSampler(DistributedSampler[int]):
             also_done=[(each.piece, each.sample_at(seen)) for each in self._unfinished if each.start < seen],
             untrained=[(each.piece, each.sample_at(seen)) for each in self._pieces if each.end > seen],
         )
-        # These keys are in the states of earlier versions too: torch.distributed.checkpoint refuses a missing one.
+        # These keys must stay, because torch.distributed.checkpoint refuses one that a stored state lacks.
         return {"first": 0, "offsets": state["position"]}
 
     def checkpoint_state(self) -> dict[str, Any]:
@@ -290,12 +291,10 @@ class PeerSampler(DistributedSampler[int]):
         Raises:
             UserError: the state is damaged, or was saved with another data set or seed.
         """
-        if isinstance(state, Mapping) and state.keys() == {"first", "offsets"} and isinstance(state["offsets"], list):
-            # Of an earlier version's state, torch.distributed.checkpoint has loaded only the first open epoch.
-            self.share.start_at(state["first"] * self.share.layout.epoch_size)
-            self._notifier.say_once(
-                "missing_position", _RESUMES_WITH_EPOCH.format(state["first"]), about=state["first"]
-            )
+        epoch = epoch_of_partly_loaded_position(state)
+        if epoch is not None:
+            self.share.start_at(epoch * self.share.layout.epoch_size)
+            self._notifier.say_once("missing_position", _RESUMES_WITH_EPOCH.format(epoch), about=epoch)
         else:
             self.share.load_state_dict(state)
         self._has_loaded_state = True

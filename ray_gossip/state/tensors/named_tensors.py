@@ -100,5 +100,5 @@ def strip_wrapper_prefix(state: Mapping[str, Any], model: nn.Module) -> Mapping[
 
 
 def load_saved_state(model: nn.Module, state: Mapping[str, Any]) -> None:
-    """Loads a state_dict that a run has saved. Earlier versions saved it without its metadata."""
+    """Loads a state_dict that a run has saved. The model supplies any metadata that it lacks."""
     model.load_state_dict(with_default_metadata(strip_wrapper_prefix(state, model), model.state_dict()))

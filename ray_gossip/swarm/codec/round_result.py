@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
@@ -131,10 +131,6 @@ class FinalResult:
     outdated_peers: Mapping[int, int] = field(default_factory=dict)  # left out, with the steps that each missed
     bytes_sent: int
     sketch: tuple[float, ...]
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Pickles of version 0.1.0 lack `outdated_peers`."""
-        vars(self).update({"outdated_peers": {}} | state)
 
     @property
     def has_mean(self) -> bool:

@@ -439,7 +439,7 @@ class GradientEngine(PeerEngine):
         )
         # Peers may have saved at different steps. Their first round then gives all of them the latest model.
         digest = zlib.crc32(self.snapshot.live_state.digest().encode()) if self.first_step else 0
-        trained_ms = max(self.history.trained_ms, 1 + self.first_step)  # earlier versions have saved only the step
+        trained_ms = max(self.history.trained_ms, 1 + self.first_step)  # a saved state may have only the step
         self.history = History(trained_ms, round=max(0, self.network.first_round), digest=digest)
         self._group = tuple(sorted(each.peer_index for each in self.network.view.training))
         self._leader = min(self._group, default=None)

@@ -15,24 +15,3 @@ from collections.abc import Mapping
 from torch import Tensor
 
 AveragingState = Mapping[str, Tensor]
-
-
-def split_stored_vector(vector: Tensor, *, num_parameters: int) -> AveragingState:
-    """Returns the parts of the single vector that checkpoints of earlier versions hold."""
-    if len(vector) == 1:
-        return {"since_round": vector}
-
-    # The gains begin with their number, negated.
-    parts = {}
-    if len(vector) and -len(vector) < vector[0] < 0:
-        end = 1 - int(vector[0])
-        parts["gains"], vector = vector[1:end], vector[end:]
-
-    # A flag says whether the last of the arrays after it is the reference.
-    if len(vector) > 1 and (len(vector) - 1) % num_parameters == 0:
-        arrays = vector[1:].view(-1, num_parameters)
-        if len(arrays) >= 2:
-            parts["anchor"], parts["velocity"] = arrays[:2]
-        if vector[0]:
-            parts["reference"] = arrays[-1]
-    return parts

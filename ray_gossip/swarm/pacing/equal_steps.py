@@ -146,7 +146,7 @@ class EqualSteps:
         """Call it regularly while a loader waits for other peers, whose steps may in turn be waiting for this one."""
         now = time.monotonic()
         self._lacks_work_since_s = min(self._lacks_work_since_s, now)
-        is_awaited = self.is_enabled or self._gossip.fixed_delay is not None
+        is_awaited = self.is_enabled or self._gossip.delay is not None
         is_called = self._network.signals.latest_round_started_by_groupmate > self._begun_round
         if is_awaited and is_called and now >= self._lacks_work_since_s + _LOAN_S:
             self._publish(is_paused=True)

@@ -135,8 +135,8 @@ def _describe_bits(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
 
 
 def _describe_delay(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
-    delay = gossip.fixed_delay
-    setting = gossip.format_settings("delay" if gossip.overlap else "overlap")
+    delay = gossip.delay
+    setting = gossip.format_settings("delay")
     if delay is None and measured is not None:
         delay = measured.delay
     if delay is None:
@@ -150,7 +150,7 @@ def _describe_delay(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
 def _describe_waiting(gossip: GossipConfig, share: WorkShare) -> str:
     if gossip.wants_equal_steps(has_fixed_share=share == "fixed"):
         text = "fast peers wait for slow ones"
-    elif gossip.fixed_delay is not None:
+    elif gossip.delay is not None:
         text = "fast peers wait for slow ones to join a round, but not for equal steps"
     else:
         text = "fast peers take more steps than slow ones"

@@ -272,7 +272,7 @@ class Pacer:
 
     def _waits_for_download(self, local_step: int) -> bool:
         """Returns whether a peer that catches up should take no step now."""
-        is_awaited = self.equal_steps.is_enabled or self._gossip.fixed_delay is not None
+        is_awaited = self.equal_steps.is_enabled or self._gossip.delay is not None
         if is_awaited and not self._is_sitting_out:  # its group waits for it at this step
             return self._is_due(local_step)
         if not self.lag.is_outdated(local_step):
@@ -479,7 +479,7 @@ class Pacer:
     def begin_round(self, local_step: int) -> PacedRound:
         """Fixes the number, the pace and the delay of the round that begins now."""
         gossip, network, timer = self._gossip, self._network, self.timer
-        delay = gossip.fixed_delay
+        delay = gossip.delay
         # Members with equal steps do not come when they are called, so a peer that has joined them must await them too.
         is_guest = self._has_joined_late and gossip.wants_equal_steps(has_fixed_share=True)
         self._signals.awaits_groupmates = self.equal_steps.is_enabled or is_guest

@@ -203,7 +203,7 @@ class RoundTimer:
         In the background the wait is free, so it lasts one interval or more. With a fixed delay it blocks local steps,
         so it lasts only until a called peer has finished its previous round and its current step, plus a margin.
         """
-        if (delay := self._gossip.fixed_delay) is not None:
+        if (delay := self._gossip.delay) is not None:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + (1 + delay) * self.slowest_step_s
         quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
         least_s = FIRST_STEP_S if self.awaits_first_steps else MIN_WAIT_S

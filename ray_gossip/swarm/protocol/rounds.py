@@ -232,7 +232,7 @@ class Rounds:
         """Tells the sender of an early proposal if this peer will not come. Returns whether it has done so."""
         own = self._membership.own
         is_called = proposal.stage.round <= self._membership.progress.latest_round
-        is_awaited = own.is_awaited or (self._gossip.fixed_delay is not None and not own.is_paused)
+        is_awaited = own.is_awaited or (self._gossip.delay is not None and not own.is_paused)
         busy_s = self._busy_s(proposal.stage.round) if is_called and self._round is None else 0.0
         if is_awaited and not self._is_first_step_overdue(sender, busy_s):
             busy_s = 0.0
@@ -246,7 +246,7 @@ class Rounds:
 
     def _is_first_step_overdue(self, sender: str, busy_s: float) -> bool:
         """A founder keeps equal steps until its first step shows that it shares the work, as the sender's has."""
-        if self._formation is not None or busy_s < FIRST_STEP_S or self._gossip.fixed_delay is not None:
+        if self._formation is not None or busy_s < FIRST_STEP_S or self._gossip.delay is not None:
             return False
         record = self._membership.record_of(sender)
         return record is not None and not record.has_equal_steps

@@ -287,7 +287,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO, 
         return
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
     lines = result_lines(summary)
-    if summary.get("samples_asked"):  # earlier versions stored none
+    if summary["samples_asked"]:
         counts = "{samples_trained:,} trained on, of {samples_asked:,} asked for"
         counts += "; {samples_repeated:,} repeated, {samples_skipped:,} " + ("skipped" if summary["model"] else "left")
         lines.append(("samples", counts.format_map(summary)))
@@ -295,34 +295,30 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO, 
     has_many_misses = summary["rounds"]["averaged"] < _HEALTHY_SHARE * sum(summary["rounds"].values())
     warnings = [each for each in summary["troubles"] if not is_silenced(warning_code(each["kind"]), silence)]
     has_problem = has_many_misses or warnings or summary["peers_lost"]
-    if has_problem and (cause := summary.get("most_frequent_cause")):  # earlier versions stored none
-        lines.append(("cause", cause))
+    if has_problem and summary["most_frequent_cause"]:
+        lines.append(("cause", summary["most_frequent_cause"]))
     lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in warnings]
-    lines += [("network", text) for text in indirect_connection_lines(summary.get("indirect_connections", ()))]
+    lines += [("network", text) for text in indirect_connection_lines(summary["indirect_connections"])]
     if summary["consensus_distance"] is not None:
         lines.append(("distance", f"consensus distance {summary['consensus_distance']:.3g} at the end"))
     if summary["averaged_tensors"]:
         tensors = format_count(summary["averaged_tensors"], "tensor")
         lines.append(("size", f"{tensors}, {_format_byte_size(summary['averaged_bytes'])}, in each average"))
-    if summary.get("bits"):  # earlier versions stored none
-        sent = format_compression(summary["bits"], summary["fragment_share"], summary.get("low_rank"))
+    if summary["bits"]:
+        sent = format_compression(summary["bits"], summary["fragment_share"], summary["low_rank"])
         lines.append(("sent", f"{sent}, in the last rounds"))
-    if summary.get("dropped_s"):  # earlier versions stored none
+    if summary["dropped_s"]:
         lines.append(("dropped", f"{summary['dropped_s']:,.0f} s of training, in models that were outdated"))
     start_s = summary["time_to_first_step_s"]
     start = "" if start_s is None else f", {start_s:.1f} s of them before the first step"
     speed = f"{format_rate(summary['samples_per_s'])} samples/s, " if summary["samples_per_s"] else ""
     lines += [
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total{start}"),
-        *(("emulated", text) for text in filter(None, [summary.get("emulated")])),
+        *(("emulated", text) for text in filter(None, [summary["emulated"]])),
         *(("lost", text) for text in _lost_peer_lines(summary["peers_lost"])),
-        *(("faults", text) for text in _fault_recovery_lines(summary.get("recovery"))),
-        *(
-            ("mean", text)
-            for text in filter(None, [summary.get("plain_mean")])
-            if not is_silenced("plain_mean", silence)
-        ),
-        *(("slow", text) for text in summary.get("slow_peers", ()) if not is_silenced("slow_peer", silence)),
+        *(("faults", text) for text in _fault_recovery_lines(summary["recovery"])),
+        *(("mean", text) for text in filter(None, [summary["plain_mean"]]) if not is_silenced("plain_mean", silence)),
+        *(("slow", text) for text in summary["slow_peers"] if not is_silenced("slow_peer", silence)),
         *file_lines(location(run_dir), has_model=bool(summary["model"])),
     ]
     stream.write("\n" + format_labelled_lines(lines))
@@ -361,16 +357,16 @@ def result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         if parts:
             parts += [f"{each} {format_number(value, '.4g')}" for each, value in summary["merged_metrics"].items()]
         if own:
-            sampled = f" (on {count:,} samples)" if (count := summary.get("peer_eval_samples")) else ""
+            sampled = f" (on {count:,} samples)" if (count := summary["peer_eval_samples"]) else ""
             parts.append(f"peers {min(own):.3f} to {max(own):.3f}{sampled}")
         if parts:
-            split = summary.get("evaluated_split") or "test"
+            split = summary["evaluated_split"] or "test"
             return [(name, f"{', '.join(parts)}, on the {split} split"), *_test_split_lines(summary)]
     return []
 
 
 def _test_split_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
-    scores = {name: summary.get(f"merged_test_{name}") for name in ("accuracy", "loss")}
+    scores = {name: summary[f"merged_test_{name}"] for name in ("accuracy", "loss")}
     parts = [f"{name} {format_number(value, '.4f')}" for name, value in scores.items() if value is not None]
     return [("test", f"averaged model: {', '.join(parts)}, on the test split")] if parts else []
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ray_gossip.errors import mask_secrets_for_printing
+from ray_gossip.migrations import FORMAT
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri, join_path
 from ray_gossip.telemetry.state.swarm_state import SwarmState
@@ -45,6 +46,7 @@ def summarize(
     averaged = [part for peer in peers if peer.started for part in peer.started.averaged]
     bits, fragment_share, rank = state.compression()
     return {
+        "format": FORMAT,
         "run_id": run_id,
         "engine": engine,
         "emulated": emulated or None,

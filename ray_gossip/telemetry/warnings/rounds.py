@@ -233,7 +233,7 @@ class StalledStepsDetector(RoundDetector):
 
     def has_symptom(self, report: RoundReport) -> bool | None:
         previous = self.previous_reports.get(report.peer_index)
-        is_self_limiting = self.gossip.has_auto_interval and self.gossip.fixed_delay is None  # it may choose the limit
+        is_self_limiting = self.gossip.has_auto_interval and self.gossip.delay is None  # it may choose the limit
         if is_self_limiting or self.gossip.averages_gradients or previous is None or report.outcome != "averaged":
             return None
         lost_s = report.blocked_s - (report.awaited_s or 0.0)  # cheaper rounds would not speed up a slow peer
@@ -241,9 +241,7 @@ class StalledStepsDetector(RoundDetector):
 
     def warning_text(self) -> str:
         fix = cheaper_rounds_advice(self.gossip)
-        if not self.gossip.overlap:
-            fix = f"set gossip.overlap=true, or {fix}"
-        elif self.gossip.delay is not None:
+        if self.gossip.delay is not None:
             fix = f"raise or unset gossip.delay, or {fix}"
         problem = "held up local steps for more than a quarter of the time"
         return f"{self.tally.warning_prefix} {problem}: {_describe_round_duration(self.tally.bad_rounds[-1])}; {fix}"

@@ -22,7 +22,7 @@ if __name__ == "__main__":
     own.start()  # a fork server of its own
     sys.path.append(Path("/nowhere"))  # type: ignore[arg-type]
     peer = ray_gossip.join(nn.Linear(4, 1), config={"gossip": {"steps": 1}})
-    sidecar = peer.swarm_client.network.pid
+    sidecar = peer.runtime.swarm_client.network.pid
     for number in range(2):
         child = os.fork()
         if child == 0 and number == 0:

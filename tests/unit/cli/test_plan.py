@@ -196,7 +196,7 @@ def test_plot_option_writes_svg_file(tmp_path, capsys):
 
 
 def a_run(run_dir, *, averaged_bytes):
-    """Writes a run of two peers with gossip.overlap=false: ten steps of 0.1 s, then a round of 1 s.
+    """Writes a run of two peers with gossip.delay=0: ten steps of 0.1 s, then a round of 1 s.
 
     Each peer reports each of these sizes in turn, like a user's loop, which reports before it has a model.
     """

@@ -106,7 +106,7 @@ def test_emulated_list_must_fit_default_number_of_peers():
 def test_gossip_settings_problems_are_reported_without_raising():
     config = load(None, ["swarm.num_peers=2", "gossip.group_size=4", "gossip.min_group_size=3"])
     (finding,) = raise_first_fatal_finding(check_gossip_settings(config))
-    assert finding.as_json() == {"where": "config", "what": finding.problem, "mend": finding.fix, "is_fatal": True}
+    assert finding.as_json() == {"where": "config", "problem": finding.problem, "fix": finding.fix, "is_fatal": True}
 
 
 def test_used_run_dir_raises_for_new_run_but_only_warns_in_doctor(tmp_path):

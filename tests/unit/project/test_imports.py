@@ -23,6 +23,7 @@ text
 errors
 events
 system
+migrations
 config
 images mixing
 checkpoints
@@ -44,7 +45,7 @@ driver
 tuning
 api
 cli
-__main__ run gossip_trainer codec swarm
+__main__ run swarm
 """
 
 HOMES = {

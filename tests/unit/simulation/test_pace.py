@@ -133,7 +133,7 @@ def test_averaging_recovers_after_pause_with_long_intervals(gossip, step_s, at_s
 @simulated
 def test_peer_that_misses_round_trains_until_next_one_even_without_overlap(step_s):
     """A caller must wait for the end of the other's local step, however long that is, or the two keep missing."""
-    training = Training([step_s] * 2, seconds=40 * step_s, overlap=False)
+    training = Training([step_s] * 2, seconds=40 * step_s, delay=0)
     training.run(36 * step_s)
     training.trainers[1].pause(20.75 * step_s)
     training.run(174 * step_s)

@@ -121,7 +121,7 @@ def test_writing_without_stdout_does_not_raise():
 def test_command_keeps_exit_code_when_output_pipe_is_closed(words):
     read, write = os.pipe()
     os.close(read)
-    command = [sys.executable, "-m", "ray_gossip.cli", *words]
+    command = [sys.executable, "-m", "ray_gossip", *words]
     done = subprocess.run(command, stdout=write, stderr=write, timeout=60, check=False)
     os.close(write)
     assert done.returncode == (0 if words == ["--help"] else 2)

@@ -101,7 +101,7 @@ class Upload:
         return f"the points that it lacks are in {place}; to deliver them, run: {command}"
 
     def request_finish(self, status: Status, summary: Summary) -> None:
-        shown = {key: value for key, value in summary.items() if key != "averaged"}  # it lists every tensor
+        shown = {key: value for key, value in summary.items() if key not in ("format", "averaged")}  # no results
         self._summary = {key: _printable(value) for key, value in dotted_items(shown) if value is not None}
         self._status = status
         self._has_run_ended.set()

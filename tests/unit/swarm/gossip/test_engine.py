@@ -81,7 +81,7 @@ def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> N
 
 
 def test_data_is_split_again_only_after_membership_is_stable_for_two_rounds() -> None:
-    engine = engine_on(Rounds((0,), (0, 1), (), (0,), (0,)), "gossip.overlap=false")
+    engine = engine_on(Rounds((0,), (0, 1), (), (0,), (0,)), "gossip.delay=0")
     counted = []
     for local_step in range(1, 6):
         engine.after_step(local_step)
@@ -92,7 +92,7 @@ def test_data_is_split_again_only_after_membership_is_stable_for_two_rounds() ->
 @pytest.mark.parametrize(("is_weighted", "weights"), [(True, [32.0, 8.0, 1.0]), (False, [1.0] * 3)])
 def test_weight_is_the_samples_since_the_previous_round(is_weighted, weights):
     network = Rounds(*[(0, 1)] * 3)
-    engine = engine_on(network, "gossip.overlap=false", f"gossip.weight_by_samples={is_weighted}")
+    engine = engine_on(network, "gossip.delay=0", f"gossip.weight_by_samples={is_weighted}")
     for local_step, samples in enumerate([32, 40, 40], start=1):
         engine.snapshot.live_state.samples = samples
         engine.after_step(local_step)

@@ -14,7 +14,7 @@ from ray_gossip.swarm.pacing.pace_notices import PaceNotices, describe_pace
         ({"steps": 20}, "fixed", "every 20 steps (gossip.steps=20); 32 bits per parameter (gossip.compression=auto w"),
         ({"outer": "nesterov"}, "fixed", "every 20 steps (gossip.outer=nesterov)"),
         ({"delay": 3}, "fixed", "after 3 steps (gossip.delay=3); fast peers wait for slow ones, because each has a"),
-        ({"overlap": False}, "shared", "(gossip.overlap=false); fast peers wait for slow ones to join a round"),
+        ({"delay": 0}, "shared", "(gossip.delay=0); fast peers wait for slow ones to join a round"),
         ({"seconds": 2}, "fixed", "more steps than slow ones (gossip.equal_steps unset with gossip.seconds=2.0)"),
         ({"equal_steps": True}, "shared", "wait for slow ones (gossip.equal_steps=true)"),
         ({"compression": "4bit", "fragments": 4}, "open", "25.0% of the model (gossip.compression=4bit, gossip.frag"),

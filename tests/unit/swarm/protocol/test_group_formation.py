@@ -115,7 +115,7 @@ def test_only_a_live_member_with_equal_steps_outlasts_the_deadline(fields, await
         ({}, {}, True),
         (EQUAL, {}, False),
         (PAUSED, {}, True),
-        ({}, {"overlap": False}, False),
+        ({}, {"delay": 0}, False),
         ({}, {"delay": 2}, False),
         (PAUSED, {"delay": 0}, True),
     ],

@@ -1,0 +1,236 @@
+"""Upgrades config files. To delete a key, add it to `_REMOVED_KEYS`.
+
+A stored config lists all keys that its version had, so a missing key shows that the run began before that key. Files
+that users wrote, and `best.yaml`, list only some keys. They get today's defaults, and lose only the removed settings.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import sys
+from collections.abc import Mapping
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.events.notice_codes import is_silenced, with_code
+from ray_gossip.migrations import check_format
+from ray_gossip.system.screen import failsafe_stream
+
+Settings = dict[str, Any]  # by dotted key
+
+_REMOVED_KEYS = {  # with their last defaults
+    "gossip.overlap": True,
+    "data.find_splits_by": "structure",
+    "data.dirichlet_balance": True,
+}
+_REMOVED_VALUES = [("gossip.equal_steps", "if_auto")]
+_REMOVED_NOTICE_CODES = ("saved_password", "no_checkpoints")
+_FUNCTIONS_OF_GPT_FILE = {"gpt:GPT": "ray_gossip.models.gpt:GPT", "gpt:load_text": "ray_gossip.data.text:load_text"}
+
+# Every stored config has these, and a user has no reason to write them all.
+_KEYS_OF_ALL_FORMATS = (
+    *("swarm.max_replacements_per_run", "swarm.silent_s", "gossip.consensus_target", "gossip.cross_every"),
+    *("gossip.allreduce_s", "gossip.outer_lr", "faults.per_peer_hour", "checkpoint.best_by"),
+)
+PLAIN_MEAN = {"gossip.rescale": False, "gossip.average_second_moments": False}  # suits an earlier learning rate
+
+
+def upgrade_config(tree: Mapping[str, Any], *, called: str = "the config", is_format_9: bool = False) -> dict[str, Any]:
+    """Returns the nested dicts of a config file in today's form, without `format`.
+
+    Says on stderr which removed settings it has replaced.
+
+    Args:
+        is_format_9: see `shows_format_9`.
+
+    Raises:
+        FormatError: it is of a later version.
+    """
+    check_format(tree, called=called)
+    upgraded = {name: dict(each) if isinstance(each, dict) else each for name, each in tree.items() if name != "format"}
+    if isinstance(silence := tree.get("silence"), list):
+        upgraded["silence"] = [code for code in silence if code not in _REMOVED_NOTICE_CODES]
+
+    stored = _settings_of(tree)
+    settings = dict(stored)
+    if "format" not in tree and is_stored_config(tree):
+        settings |= _settings_before_format_10(stored, is_format_9=is_format_9 or "data.holdout" in stored)
+    settings = replace_removed_settings(settings, silence=silence if isinstance(silence, list) else ())
+
+    for key in stored.keys() - settings.keys():
+        section, _, name = key.partition(".")
+        upgraded.get(section, {}).pop(name, None)
+    for key, value in settings.items():
+        section, _, name = key.partition(".")
+        if key not in stored or value is not stored[key]:
+            upgraded[section] = (upgraded.get(section) or {}) | {name: value}
+    return upgraded
+
+
+def is_stored_config(tree: Mapping[str, Any]) -> bool:
+    """Returns whether a run or a sweep has written these nested dicts, and not a user."""
+    return "format" in tree or _settings_of(tree).keys() >= {*_KEYS_OF_ALL_FORMATS}
+
+
+def shows_format_9(content: bytes, folder: Path | None = None) -> bool:
+    """Returns whether a config file, or the summary in its folder, shows that format.
+
+    Its only new key is in the section `data`, which a run of a user's loop leaves out.
+    """
+    if content.startswith(b"# format: 9"):
+        return True
+    with contextlib.suppress(OSError):
+        return folder is not None and b'\n  "dropped_s"' in (folder / "summary.json").read_bytes()
+    return False
+
+
+def replace_removed_settings(
+    settings: Mapping[str, Any], *, beside: Mapping[str, Any] | None = None, silence: Any = ()
+) -> Settings:
+    """Returns the settings with the nearest ones in place of those that no longer exist, and says so once.
+
+    Args:
+        beside: the other settings of the run, if `settings` are only a point of a sweep.
+    """
+    replaced = dict(settings)
+    for key, value in settings.items():
+        if key not in _REMOVED_KEYS and (key, value) not in _REMOVED_VALUES:
+            continue
+        del replaced[key]
+        is_default = key in _REMOVED_KEYS and value == _REMOVED_KEYS[key]
+        nearest = None if is_default else _nearest_settings(key, {**(beside or {}), **settings})
+        if nearest is not None:
+            replaced |= nearest
+            if not is_silenced("removed_setting", silence):
+                _say_once(_describe_replacement(key, value, nearest))
+    return replaced
+
+
+def _nearest_settings(key: str, settings: Settings) -> Settings | None:
+    """Returns what replaces a removed setting, or None if it had no effect."""
+    match key:
+        case "gossip.overlap":
+            return {"gossip.delay": 0}
+        case "gossip.equal_steps":
+            return {key: _equal_steps_if_auto(settings)}
+        case "data.dirichlet_balance" if settings.get("data.shards") != "dirichlet":
+            return None
+        case "data.find_splits_by" if settings.get("data.name") != "folder" or settings.get("data.train_split"):
+            return None
+        case "data.find_splits_by" if _lacks_training_folder(settings.get("data.root")):
+            return {"data.train_split": "."}  # each folder of the root was a class
+    return {}
+
+
+def _lacks_training_folder(root: Any) -> bool:
+    """Returns False also if this machine lacks the data."""
+    folders = [each.name for each in Path(str(root)).expanduser().glob("*") if each.is_dir()]
+    return bool(folders) and not any({"train", "training"} & {*re.findall("[a-z]+", each.lower())} for each in folders)
+
+
+def _equal_steps_if_auto(settings: Settings) -> bool | None:
+    """Peers kept their steps equal only with the automatic interval."""
+    has_auto_interval = (
+        settings.get("gossip.steps", "auto") == "auto" and settings.get("gossip.outer", "none") == "none"
+    )
+    return None if has_auto_interval or settings.get("gossip.average") == "gradients" else False
+
+
+def _describe_replacement(key: str, value: Any, nearest: Settings) -> str:
+    def describe(key: str, value: Any) -> str:
+        return f"{key}={value if isinstance(value, str) else json.dumps(value)}"
+
+    replacement = " ".join(describe(*each) for each in nearest.items())
+    return f"{describe(key, value)} no longer exists: " + (f"using {replacement}" if nearest else "it is left out")
+
+
+@cache  # a command reads a config several times
+def _say_once(text: str) -> None:
+    line = to_masked_printable_line(with_code("removed_setting", text))
+    print(f"ray_gossip: {line}", file=failsafe_stream(sys.stderr), flush=True)
+
+
+def _settings_of(tree: Mapping[str, Any]) -> Settings:
+    sections = {name: each for name, each in tree.items() if isinstance(each, dict) and name not in ("space", "tune")}
+    return {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
+
+
+def _settings_before_format_10(stored: Settings, *, is_format_9: bool) -> Settings:
+    """Returns the settings that keep a run's behaviour, for the keys that its version lacked or read otherwise."""
+    settings: Settings = {key: value for key, value in PLAIN_MEAN.items() if key not in stored}
+
+    # Format 5: torchvision's and timm's factories get the number of classes.
+    factory, args = str(stored.get("model.factory")), stored.get("model.args") or {}
+    if "model.pretrained" not in stored and isinstance(args, dict):
+        is_classifier = re.match(r"torchvision\.models(\.(?!segmentation|detection|video|optical_flow)\w+)?:", factory)
+        if is_classifier and not (args.get("weights") or args.get("pretrained")):
+            settings["model.args"] = {"num_classes": 1000} | args
+        elif factory.startswith(("timm:", "timm.")) and factory.endswith(":create_model"):
+            settings["model.args"] = {"num_classes": None} | args
+
+    # Format 6: more layouts of image folders, and the model's own normalization.
+    if stored.get("data.name") == "folder" and "data.skip_masks" not in stored:
+        settings |= {"data.find_splits_by": "name", "data.skip_masks": False}
+        if stored.get("model.factory"):
+            settings |= {"data.mean": [0.485, 0.456, 0.406], "data.std": [0.229, 0.224, 0.225]}
+
+    # Format 7: equal steps with any interval, and balanced Dirichlet shards.
+    if "gossip.delay" not in stored and stored.get("gossip.equal_steps") is None:
+        settings["gossip.equal_steps"] = _equal_steps_if_auto(stored)
+    if "data.shards" in stored and "data.dirichlet_balance" not in stored:
+        settings["data.dirichlet_balance"] = False
+
+    # Format 8: low rank.
+    if "gossip.low_rank" not in stored:
+        settings |= _settings_before_low_rank(stored)
+
+    # Format 9: a minimum of 2 is no longer the default, but a quorum for averaged gradients.
+    if not is_format_9 and stored.get("gossip.min_group_size") == 2:
+        settings["gossip.min_group_size"] = None
+    return settings
+
+
+def _settings_before_low_rank(stored: Settings) -> Settings:
+    """Fragments of two bits had no gain if they took four steps or more to cover the model."""
+    steps, fragments = stored.get("gossip.steps"), stored.get("gossip.fragments")
+    is_rare = isinstance(fragments, int) and fragments > 1 and fragments * (steps if type(steps) is int else 1) >= 4
+    if is_rare and stored.get("gossip.compression") == "2bit":
+        return {"gossip.low_rank": False, "gossip.rescale": False}
+    return {"gossip.low_rank": False}
+
+
+def settings_of_saved_state(state: Mapping[str, Any], gossip: Mapping[str, Any], *, given: set[str]) -> Settings:
+    """Returns the settings with which `join(resumed=state)` goes on as it began: without gain, equal steps or low rank.
+
+    Args:
+        gossip: the section of the config.
+        given: the names of the keys that the user has set there. These stay.
+    """
+    current = _settings_of({"gossip": dict(gossip)})
+    settings: Settings = {}
+    if not state.get("rescale") and "rescale" not in given:
+        settings |= PLAIN_MEAN
+
+    equal_steps = state.get("equal_steps", "if_auto")
+    if equal_steps == "if_auto":
+        equal_steps = _equal_steps_if_auto(current)
+    if equal_steps is False:
+        settings["gossip.equal_steps"] = False
+
+    if "low_rank" not in state:
+        settings |= _settings_before_low_rank(current)
+    elif state["low_rank"] is False:
+        settings["gossip.low_rank"] = False
+    return {key: value for key, value in settings.items() if key.removeprefix("gossip.") not in given}
+
+
+def upgrade_function_name(name: str) -> str:
+    """Returns the built-in function for a name in the former `configs/gpt.py`, unless the user has a module `gpt`."""
+    if name in _FUNCTIONS_OF_GPT_FILE and "gpt" not in sys.modules and find_spec("gpt") is None:
+        return _FUNCTIONS_OF_GPT_FILE[name]
+    return name
