@@ -24,6 +24,7 @@ from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.plugins.hparams import api_pb2, metadata, plugin_data_pb2
 from tensorboard.plugins.hparams import summary_v2 as hparams
 
+from ray_gossip.migrations.sweeps import declares_hparams_columns, holds_hparams_row
 from ray_gossip.system import storage
 from ray_gossip.telemetry.outputs.curves import plain_text_panel
 from ray_gossip.telemetry.outputs.event_file import EventFile, RewritableEventFile, image_value
@@ -175,16 +176,18 @@ def remove_first_screen(place: str) -> None:
     """Removes the verdict and the pictures of a report from TensorBoard."""
     for name in storage.list_entries(place):
         content = storage.read(place, name) if name.startswith("events.out.tfevents.") else b""
-        declares_columns = metadata.EXPERIMENT_TAG.encode() in content and b"trial/bytes_sent" in content
-        if _OVERVIEW.encode() in content or declares_columns:  # earlier versions declared them
+        if _OVERVIEW.encode() in content or declares_hparams_columns(content):
             storage.remove(place, name)
 
 
 def _remove_row(trial_place: str, trial_folder: Path) -> None:
-    has_row_folder = _remove_files(storage.join_path(trial_place, _ROW_FOLDER))
-    if not has_row_folder and storage.exists(trial_place, FILE):  # earlier versions wrote the row beside the curves
+    if _remove_files(storage.join_path(trial_place, _ROW_FOLDER)) or not storage.exists(trial_place, FILE):
+        return
+
+    curves = storage.read(trial_place, FILE)
+    if holds_hparams_row(curves):
         trial_folder.mkdir(parents=True, exist_ok=True)
-        storage.write_atomically(trial_folder / FILE, storage.read(trial_place, FILE))
+        storage.write_atomically(trial_folder / FILE, curves)
         _keep_only_curves(trial_folder / FILE)
 
 

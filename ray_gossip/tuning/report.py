@@ -17,7 +17,7 @@ from typing import Any
 from ray_gossip import config as configs
 from ray_gossip.config.loading import dump_changes
 from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing, to_masked_printable_line
-from ray_gossip.migrations.sweeps import upgrade_metrics, upgrade_point
+from ray_gossip.migrations.sweeps import trials_of_outdated_report
 from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
@@ -30,7 +30,6 @@ from ray_gossip.tuning.names import format_point
 from ray_gossip.tuning.outcome import ENDS, Outcome, Ranking, Setting, distinct_trials, pareto_front, rank_conditions
 from ray_gossip.tuning.results_csv import format_results_csv
 from ray_gossip.tuning.settings import is_maximized, objective_metric_name
-from ray_gossip.tuning.space import list_to_tuple
 from ray_gossip.tuning.sweep import (
     BEST_FILE,
     LIVE_REPORT_FILE,
@@ -138,9 +137,11 @@ def read_report(place: str) -> Report:
     """Returns the report of a sweep that runs or has ended. Raises ConfigError if it cannot be read."""
     try:
         names = [name for name in (LIVE_REPORT_FILE, REPORT_FILE) if storage.exists(place, name)]
-        report: Report = json.loads(storage.read(place, names[0])) if names else {"ranking": []}
-        if "conditions" not in report:  # it has just begun, or an earlier version has written it
-            rebuilt = build_report(load_saved_sweep(place), [*map(_outcome_from_json, report["ranking"])], place=place)
+        report: Report = json.loads(storage.read(place, names[0])) if names else {}
+        trials = trials_of_outdated_report(report) if names else []  # without a report, it has just begun
+        if trials is not None:
+            sweep = load_saved_sweep(place)
+            rebuilt = build_report(sweep, [_outcome_from_json(sweep, each) for each in trials], place=place)
             files = [name for name in REPORT_FILES if storage.exists(place, name)]
             report |= rebuilt | {"importance": report.get("importance", {}), "files": files}
     except (OSError, ValueError, KeyError, TypeError) as error:
@@ -252,8 +253,7 @@ def _outcome_as_json(outcome: Outcome) -> dict[str, Any]:
     }
 
 
-def _outcome_from_json(stored: dict[str, Any]) -> Outcome:
-    point = {key: list_to_tuple(value) for key, value in upgrade_point(stored["values"]).items()}
+def _outcome_from_json(sweep: Sweep, stored: dict[str, Any]) -> Outcome:
+    point = sweep.parse_stored_point(stored["values"])
     metrics = {name: math.nan if value is None else value for name, value in stored["metrics"].items()}
-    metrics = upgrade_metrics(metrics, point) if metrics else {}
     return Outcome(stored["trial"], point, stored["end"], metrics, [], stored["cause"], stored["num_failures"])

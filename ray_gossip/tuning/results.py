@@ -44,7 +44,7 @@ def read_earlier_attempts(sweep: Sweep, place: str) -> EarlierAttempts:
 
 
 def _read_outcome_for_resume(sweep: Sweep, place: str, trial: TrialRecord) -> Outcome:
-    outcome = _read_outcome(place, trial)
+    outcome = _read_outcome(sweep, place, trial)
     if trial.status != Trial.TERMINATED:  # also a failed trial runs again
         outcome = replace(outcome, end="unfinished")
     elif "finished" not in trial.last_result:  # the time budget has ended it before its first result
@@ -54,13 +54,14 @@ def _read_outcome_for_resume(sweep: Sweep, place: str, trial: TrialRecord) -> Ou
     return replace(outcome, point=sweep.mask_secrets_in_point(outcome.point), history=[])
 
 
-def read_outcomes(place: str) -> list[Outcome]:
+def read_outcomes(sweep: Sweep, place: str) -> list[Outcome]:
     """Returns all trials that were started, sorted by name. Raises OSError."""
     records, _ = read_tune_state(place)
-    return [_read_outcome(place, record) for record in records]
+    return [_read_outcome(sweep, place, record) for record in records]
 
 
-def _read_outcome(place: str, trial: TrialRecord) -> Outcome:
+def _read_outcome(sweep: Sweep, place: str, trial: TrialRecord) -> Outcome:
+    trial = replace(trial, point=sweep.parse_stored_point(trial.point))
     outcome = build_outcome(trial, read_trial_results(place, trial.name))
     return replace(outcome, end="unfinished") if _has_lost_results(trial, outcome) else outcome
 

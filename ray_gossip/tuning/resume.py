@@ -11,6 +11,7 @@ from ray_gossip import config as configs
 from ray_gossip.config.error_text import masked_repr
 from ray_gossip.config.loading import dotted_items
 from ray_gossip.errors import ConfigError
+from ray_gossip.migrations.sweeps import with_defaults_of_saved_sweep
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import Sweep
@@ -32,11 +33,18 @@ def load_resumed_sweep(place: str | None, file: Path | None, overrides: Sequence
     if file is None and not overrides:
         return saved
 
-    tree = sweeps.read_saved_tree(place) if file is None else configs.load_unvalidated_tree(file)
-    if file is None and saved.settings.tune.scheduler == "none":
+    tree = sweeps.read_saved_tree(place)
+    if file is not None:
+        tree = with_defaults_of_saved_sweep(sweeps.read_tree(file), tree)
+    elif saved.settings.tune.scheduler == "none":
         tree["tune"]["scheduler"] = "auto"  # the first command may have keys that `none` would refuse
     requested = sweeps.load_tree(tree, overrides, auto_scheduler=saved.settings.tune.scheduler)
-    requested = requested.with_earlier_defaults_of(saved)
+
+    # The modules stay where the sweep has found them, also if the file has moved.
+    modules = {"module_path": saved.base.module_path}
+    requested = Sweep(
+        requested.settings.model_copy(update=modules), requested.base.model_copy(update=modules), requested.space
+    )
 
     for change in _refused_changes(saved, requested):
         raise ConfigError(

@@ -136,7 +136,7 @@ def run_sweep(
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
-            outcomes = read_outcomes(place)
+            outcomes = read_outcomes(sweep, place)
             report = write_report(sweep, outcomes, place=place, folder=folder)
     storage.remove(place, LIVE_REPORT_FILE)
     print_report(report, stream=stream)

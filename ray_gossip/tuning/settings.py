@@ -38,7 +38,6 @@ RESERVED_BY_TUNE = frozenset(  # the keys of a result that Tune reserves
         *("training_iteration", "trial_id"),
     )
 )
-WITHOUT_REPEATS = {"seeds": 1}  # a sweep that was stored before this key existed continues with this value
 STOPPING = ("asha", "median")  # the values of tune.scheduler that stop trials
 UNDECIDED = ("none", "auto")  # the values of tune.scheduler that do not stop trials, or not yet
 

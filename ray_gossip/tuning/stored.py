@@ -20,7 +20,7 @@ from ray.tune.experiment import Trial
 from ray.tune.result import EXPR_ERROR_FILE, EXPR_RESULT_FILE
 
 from ray_gossip.errors import ConfigError
-from ray_gossip.migrations.sweeps import upgrade_point, upgrade_result, upgrade_tune_state
+from ray_gossip.migrations.sweeps import upgrade_result, upgrade_tune_state
 from ray_gossip.system import storage
 from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.hparams import FILE
@@ -90,7 +90,7 @@ def _parse_trial(place: str, trial: dict[str, Any], metadata: dict[str, Any]) ->
     return TrialRecord(
         name=name,
         trial_id=trial["trial_id"],
-        point=upgrade_point(trial["config"]),
+        point=trial["config"],
         status=trial["status"],
         last_result=upgrade_result(metadata["last_result"]),
         num_failures=metadata["num_failures"],

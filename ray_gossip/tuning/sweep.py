@@ -19,14 +19,15 @@ from ray_gossip.config.loading import (
 )
 from ray_gossip.errors import ConfigError, mask_secret_patterns
 from ray_gossip.events.records import Notice
+from ray_gossip.migrations.sweeps import upgrade_point, upgrade_sweep
 from ray_gossip.system import storage
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.checks import check_sweep
 from ray_gossip.tuning.points import SearchSpace
 from ray_gossip.tuning.sampling import sample_points, sample_valid_points
-from ray_gossip.tuning.settings import TARGET_OBJECTIVES, WITHOUT_REPEATS, SweepConfig
-from ray_gossip.tuning.space import Choice
+from ray_gossip.tuning.settings import TARGET_OBJECTIVES, SweepConfig
+from ray_gossip.tuning.space import Choice, list_to_tuple
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
 _PLOTS = ("effects", "parallel", "ranking", "seconds", "bytes", "bandwidth", "speedup")
@@ -73,24 +74,10 @@ class Sweep(SearchSpace):
         tree = with_absolute_paths(masked.settings).model_dump(mode="json") | {"space": space}
         return write_stored_config(tree)
 
-    def with_earlier_defaults_of(self, saved: Sweep) -> Sweep:
-        """Returns the sweep with the defaults of earlier versions, for the unset keys in which `saved` has them."""
-        gossip = self.base.gossip
-        kept = {
-            key: getattr(saved.base.gossip, key)
-            for key in ("compression", "rescale", "average_second_moments", "equal_steps", "low_rank")
-            if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) in ("none", False)
-        }
-        update: dict[str, Any] = {"gossip": gossip.model_copy(update=kept), "module_path": saved.base.module_path}
-        if not saved.base.data.skip_masks:
-            unset = {"train_split", "skip_masks", "mean", "std"} - self.base.data.model_fields_set
-            update["data"] = self.base.data.model_copy(update={key: getattr(saved.base.data, key) for key in unset})
-
-        tune = self.settings.tune
-        if "seeds" not in tune.model_fields_set:
-            tune = tune.model_copy(update={"seeds": saved.settings.tune.seeds})
-        settings = self.settings.model_copy(update=update | {"tune": tune})
-        return Sweep(settings, self.base.model_copy(update=update), self.space)
+    def parse_stored_point(self, point: Point) -> Point:
+        """Returns the point of a trial that was read from JSON."""
+        upgraded = upgrade_point(point, self.settings.model_dump(mode="json"))
+        return {key: list_to_tuple(value) for key, value in upgraded.items()}
 
 
 def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
@@ -99,11 +86,16 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     Raises:
         ConfigError: one line that names the key and the fix.
     """
-    return load_tree(configs.load_unvalidated_tree(path), overrides)
+    return load_tree(read_tree(path), overrides)
+
+
+def read_tree(path: Path | None) -> Tree:
+    """Returns a sweep's YAML file as nested dicts. Raises ConfigError."""
+    return upgrade_sweep(configs.load_unvalidated_tree(path))
 
 
 def load_tree(tree: Tree, overrides: Sequence[str], *, auto_scheduler: str | None = None) -> Sweep:
-    """Does the same for nested dicts.
+    """Does what `load` does, for nested dicts.
 
     Args:
         auto_scheduler: what tune.scheduler=auto has meant when the sweep began, if it is resumed.
@@ -174,17 +166,14 @@ def load_saved_sweep(place: str | None) -> Sweep:
 
 
 def read_saved_tree(place: str | None) -> Tree:
-    """Returns the config of that sweep as nested dicts, with the defaults of the version that has stored it."""
+    """Returns the config of that sweep as nested dicts."""
     if place is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the sweep to resume")
     if holds_sweep(place) is False:
         raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume")
     with storage.reraise_as_config_error(f"--resume: cannot read the sweep in {place}"):
         content = storage.read(place, SWEEP_FILE)
-    tree = read_config(content, called=f"{place}/{SWEEP_FILE}")
-    if isinstance(tree.get("tune"), dict):
-        tree["tune"] = WITHOUT_REPEATS | tree["tune"]
-    return tree
+    return upgrade_sweep(read_config(content, called=f"{place}/{SWEEP_FILE}"))
 
 
 def check_place_has_no_password(place: str) -> None:

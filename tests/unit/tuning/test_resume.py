@@ -4,7 +4,7 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.errors import ConfigError
-from ray_gossip.migrations.sweeps import upgrade_metrics, upgrade_point
+from ray_gossip.migrations.sweeps import upgrade_metrics
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.hparams import write_first_screen
 from ray_gossip.tuning.report import build_report, set_report_aside
@@ -117,7 +117,7 @@ def test_ddp_of_an_earlier_version_has_no_seconds_but_has_not_missed_the_target(
     sweep = sweeps.load(None, [*TARGET, "tune.baselines=ddp", "tune.seeds=1"])
     _, ddp = earlier = run_made_up(sweep)
     ddp.point.clear()
-    ddp.point.update(upgrade_point({"swarm.num_peers": 1, "train.accumulate": 4, "baseline": "ddp"}))
+    ddp.point.update(sweep.parse_stored_point({"swarm.num_peers": 1, "train.accumulate": 4, "baseline": "ddp"}))
     for result in ddp.history:
         del result["ddp_step_s"], result["target"]
         result.update(upgrade_metrics(result, ddp.point))

@@ -277,7 +277,6 @@ def test_sweep_lists_valid_swarm_configs_before_running():
         ("alpha", [0.5, 1], ["gossip.group_size=1"], [1]),
         ("schedule", ["ring", "random", "grid", "all"], [], ["grid"]),
         ("schedule", ["ring", "random", "grid", "all"], ["gossip.group_size=2"], ["ring", "random", "grid", "all"]),
-        ("overlap", [True, False], ["gossip.delay=0"], [True]),
         ("delay", [0, 1], ["gossip.group_size=1"], [0]),
         ("steps", [5, 10], ["swarm.num_peers=1"], [5]),
         ("steps", ["auto", 20, 50], ["gossip.outer=nesterov", "gossip.compression=none"], ["auto", 50]),

@@ -143,14 +143,6 @@ def test_repeats_wait_for_running_trials_also_after_a_resume():
     assert second.suggest("e") == "FINISHED"
 
 
-def test_sweep_of_earlier_version_continues_without_repeats(tmp_path):
-    sweep = sweeps.load(None, [RATES])
-    (tmp_path / "sweep.yaml").write_text(sweep.dump().replace("  seeds: 3\n", ""))
-    saved = sweeps.load_saved_sweep(str(tmp_path))
-    assert saved.seeds == ()
-    assert sweep.with_earlier_defaults_of(saved).dump() == saved.dump()
-
-
 @pytest.mark.parametrize("words", [["train.loop=a:b", "tune.objectives=min:loss"], ["data.shards=dirichlet"]])
 def test_ddp_baseline_averages_gradients_if_peers_have_their_own_data(words):
     sweep = sweeps.load(None, [*words, "tune.baselines=ddp", "gossip.steps=20", "emulate.mbit_per_s=1"])
