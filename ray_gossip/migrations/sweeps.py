@@ -28,30 +28,34 @@ _KEYS_OF_EARLIER_IMAGE_FOLDERS = ("data.train_split", "data.skip_masks", "data.m
 _CHECKPOINT = re.compile(r"trial-\d+/checkpoint_\d+$")
 
 
-def upgrade_sweep(tree: Tree) -> Tree:
+def upgrade_sweep(tree: Tree, *, saved: Tree | None = None) -> Tree:
     """Returns the nested dicts of a sweep with today's `space` and `tune`. The other sections must be upgraded.
 
     Says on stderr which removed settings it has replaced. What is malformed stays, for the parser's message.
+
+    Args:
+        saved: the upgraded sweep that `tree` resumes, if that is a user's config.
     """
-    upgraded = dict(tree)
-    if isinstance(tree.get("space"), dict):
-        upgraded["space"] = _upgrade_keys(tree["space"], tree)
-    if not isinstance(tree.get("tune"), dict):
+    upgraded = dict(tree) if saved is None else _with_defaults_of_saved_sweep(tree, saved)
+    whole = saved or tree  # the saved one also has what the command line has set
+    if isinstance(upgraded.get("space"), dict):
+        upgraded["space"] = _upgrade_keys(upgraded["space"], whole)
+    if not isinstance(upgraded.get("tune"), dict):
         return upgraded
 
-    tune = dict(tree["tune"])
+    tune = dict(upgraded["tune"])
     if is_stored_config(tree):
         tune.setdefault("seeds", 1)  # it began before sweeps repeated their leaders
     if isinstance(tune.get("variants"), dict):
-        variants = tune["variants"].items()
         tune["variants"] = {
-            name: _upgrade_keys(keys, tree) if isinstance(keys, dict) else keys for name, keys in variants
+            name: _upgrade_keys(keys, whole) if isinstance(keys, dict) else keys
+            for name, keys in tune["variants"].items()
         }
     return upgraded | {"tune": tune}
 
 
 def _upgrade_keys(keys: Tree, tree: Tree) -> Tree:
-    """Upgrades a space or a variant, whose keys have fixed values or distributions."""
+    """Upgrades the space or a variant of the sweep `tree`. Its keys have fixed values or distributions."""
     dotted = _dotted_keys(keys)
     fixed = _fixed_values(keys)
     base = _dotted_keys(tree)
@@ -115,7 +119,7 @@ def _dotted_keys(tree: Tree) -> Settings:
     return settings
 
 
-def with_defaults_of_saved_sweep(tree: Tree, saved: Tree) -> Tree:
+def _with_defaults_of_saved_sweep(tree: Tree, saved: Tree) -> Tree:
     """Returns a user's config with the earlier defaults of the sweep that it resumes, for the keys that it leaves out.
 
     So the command that began a sweep also resumes it after a default has changed.

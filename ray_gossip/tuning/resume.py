@@ -11,7 +11,7 @@ from ray_gossip import config as configs
 from ray_gossip.config.error_text import masked_repr
 from ray_gossip.config.loading import dotted_items
 from ray_gossip.errors import ConfigError
-from ray_gossip.migrations.sweeps import with_defaults_of_saved_sweep
+from ray_gossip.migrations.sweeps import upgrade_sweep
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import Sweep
@@ -35,7 +35,7 @@ def load_resumed_sweep(place: str | None, file: Path | None, overrides: Sequence
 
     tree = sweeps.read_saved_tree(place)
     if file is not None:
-        tree = with_defaults_of_saved_sweep(sweeps.read_tree(file), tree)
+        tree = upgrade_sweep(configs.load_unvalidated_tree(file), saved=tree)
     elif saved.settings.tune.scheduler == "none":
         tree["tune"]["scheduler"] = "auto"  # the first command may have keys that `none` would refuse
     requested = sweeps.load_tree(tree, overrides, auto_scheduler=saved.settings.tune.scheduler)

@@ -86,16 +86,11 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     Raises:
         ConfigError: one line that names the key and the fix.
     """
-    return load_tree(read_tree(path), overrides)
-
-
-def read_tree(path: Path | None) -> Tree:
-    """Returns a sweep's YAML file as nested dicts. Raises ConfigError."""
-    return upgrade_sweep(configs.load_unvalidated_tree(path))
+    return load_tree(upgrade_sweep(configs.load_unvalidated_tree(path)), overrides)
 
 
 def load_tree(tree: Tree, overrides: Sequence[str], *, auto_scheduler: str | None = None) -> Sweep:
-    """Does what `load` does, for nested dicts.
+    """Does the same for nested dicts.
 
     Args:
         auto_scheduler: what tune.scheduler=auto has meant when the sweep began, if it is resumed.

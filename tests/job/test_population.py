@@ -17,7 +17,7 @@ from ray_gossip.driver.resources import local_machine_resources
 from tests.job.pickles import destroy_pickles
 from tests.job.processes import wait_until_gone
 from tests.job.runs import Run
-from tests.job.waiting import SLOWNESS, wait_for
+from tests.job.waiting import SLOWNESS
 
 pytestmark = pytest.mark.slow
 
@@ -117,7 +117,7 @@ def test_best_config_and_tensorboard_show_final_hyperparameters(population: Run)
 
 def test_moved_population_resumes_from_its_checkpoints_without_its_pickles(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "first", *words(), command="tune", address=ray) as run:
-        wait_for(lambda: f"{HOPELESS} continues from {GOOD}" in run.stderr, within_s=SWEEP_S, what="a copy")
+        run.wait_for("PeerStarted", count=2 * 3, trial=HOPELESS, within_s=SWEEP_S)  # its third turn
         run.press_ctrl_c()
         assert run.finish().code == 130, run
     folder = run.run_dir.rename(tmp_path / "moved")
@@ -126,7 +126,8 @@ def test_moved_population_resumes_from_its_checkpoints_without_its_pickles(ray: 
     with Run(folder, "--resume", command="tune", address=ray) as again:
         assert again.finish(within_s=SWEEP_S).code == 0, again
     assert " starts: " not in again.stderr
-    assert re.findall(f"{HOPELESS} continues (.*?)at step", again.stderr)[0] == f"from {GOOD} "
+    turn = f"{HOPELESS} continues .*"  # from which trial, at which step, and with which values
+    assert re.findall(turn, again.stderr)[0] == re.findall(turn, run.stderr)[-1]
     assert [each["end"] for each in ranking(again).values()] == ["finished", "finished"]
     assert ranking(again)[HOPELESS]["metrics"]["merged_accuracy"] > 0.9
     assert not (tmp_path / "first").exists()

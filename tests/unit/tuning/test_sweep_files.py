@@ -15,6 +15,7 @@ from ray_gossip import cli
 from ray_gossip import config as configs
 from ray_gossip.api import launch
 from ray_gossip.errors import ConfigError
+from ray_gossip.migrations import FORMAT
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.outcome import rank_conditions, rank_settings
@@ -115,7 +116,8 @@ def test_swept_values_round_trip_through_best_and_sweep_yaml(value, tmp_path):
 def test_best_config_has_neither_faults_nor_emulation(faults, tmp_path):
     sweep = sweeps.load(None, ["space.gossip.alpha.grid=[0.5]", "emulate.mbit_per_s=10", "tune.seeds=1", faults])
     best = rank_settings(sweep, run_made_up(sweep))[0]
-    assert configs.read_yaml(_best_config_yaml(sweep, best, verdict=[])) == {"gossip": {"alpha": 0.5}}
+    tree = configs.read_yaml(_best_config_yaml(sweep, best, verdict=[]))
+    assert tree == {"format": FORMAT, "gossip": {"alpha": 0.5}}
 
 
 @pytest.mark.parametrize(
