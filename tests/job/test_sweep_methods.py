@@ -144,7 +144,7 @@ def test_sweep_that_has_used_up_its_time_finishes_with_a_new_budget(ray: str, tm
     with Run(run.run_dir, "--resume", command="tune", address=ray) as run:
         run.finish(within_s=SWEEP_S)
     assert "tune.time_budget_s is used up" in run.stderr
-    assert " starts: " not in run.stderr
+    assert not re.findall(r"trial-\d+ starts", run.stderr)
 
     with Run(run.run_dir, "--resume", "tune.time_budget_s=600", command="tune", address=ray) as run:
         assert run.finish(within_s=SWEEP_S).code == 0, run
