@@ -13,7 +13,7 @@ train:
 space:
   optimizer.lr: {choice: [0.003, 0.01, 0.02]}
   gossip.steps: {choice: [auto, 1, 20]}  # auto against a fixed interval
-  gossip.overlap: {choice: [true, false]}  # false: steps wait for the mean
+  gossip.delay: {choice: [null, 0]}  # 0: steps wait for the mean
   gossip.compression: {choice: [auto, 4bit, 2bit]}
   gossip.group_size: {choice: [2, 16]}  # pairs, or one group
 tune:

@@ -38,7 +38,7 @@ _CONTENTS = {
         "multi-gpu",
         "../examples/README",
     ],
-    "Operating a cluster": ["cluster", "slurm", "plan", "fault-tolerance", "peers", "regions", "upgrading"],
+    "Operating a cluster": ["cluster", "slurm", "plan", "fault-tolerance", "peers", "regions"],
     "Ways to average": ["gradients", "groups", "waiting", "methods", "emulation"],
     "Reference": [
         "Overview <../README>",

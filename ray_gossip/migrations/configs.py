@@ -135,10 +135,9 @@ def _lacks_training_folder(root: Any) -> bool:
 
 def _equal_steps_if_auto(settings: Settings) -> bool | None:
     """Peers kept their steps equal only with the automatic interval."""
-    has_auto_interval = (
-        settings.get("gossip.steps", "auto") == "auto" and settings.get("gossip.outer", "none") == "none"
-    )
-    return None if has_auto_interval or settings.get("gossip.average") == "gradients" else False
+    steps, outer = settings.get("gossip.steps", "auto"), settings.get("gossip.outer", "none")
+    has_auto_interval = (steps == "auto" and outer == "none") or settings.get("gossip.average") == "gradients"
+    return None if has_auto_interval else False
 
 
 def _describe_replacement(key: str, value: Any, nearest: Settings) -> str:

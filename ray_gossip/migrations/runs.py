@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from ray_gossip.events.causes import Cause, Causes, Code
-from ray_gossip.migrations import check_format
+from ray_gossip.migrations import FORMAT, check_format
 
 _NOTICES_WITHOUT_CODE = {  # the beginnings of their sentences
     "warning": "trouble: ",
@@ -54,4 +54,4 @@ def upgrade_summary(summary: dict[str, Any], *, called: str) -> dict[str, Any]:
     """Returns a summary with all of today's keys. Raises FormatError, and TypeError if it is no JSON object."""
     upgraded = dict.fromkeys(_UNKNOWN_IN_SUMMARY) | {"indirect_connections": [], "slow_peers": []} | summary
     check_format(upgraded, called=called)
-    return upgraded
+    return upgraded | {"format": FORMAT}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -34,9 +33,8 @@ def test_gpt_learns_text_and_continues_prompt(ray: str, folder: Path) -> None:
     assert json.loads(done.stdout)["merged_loss"] < 0.2
 
     options = ["--prompt", "Zoë packs", "--temperature", "0", "--num_bytes", "72"]
-    for command in ([*COMMAND, "sample"], [sys.executable, "configs/gpt.py"]):
-        sampled = finish_in(folder, [*command, "runs/gpt", *options])
-        assert sampled.stdout == f"{SENTENCE * 2}\n", sampled
+    sampled = finish_in(folder, [*COMMAND, "sample", "runs/gpt", *options])
+    assert sampled.stdout == f"{SENTENCE * 2}\n", sampled
 
 
 def test_run_with_relative_paths_names_guessed_encoding_and_resumes_from_another_folder(ray: str, folder: Path) -> None:

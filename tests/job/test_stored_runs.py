@@ -1,42 +1,58 @@
-"""Runs that earlier versions stored are read and continued by this one."""
+"""The runs and sweeps of every stored format resume."""
 
 from __future__ import annotations
 
 import json
-import tarfile
 from pathlib import Path
 
 import pytest
+import yaml
 
-from tests.job.runs import Run, finish, train
+from ray_gossip.migrations import FORMAT
+from tests.job.runs import Run, train
+from tests.stored import ARCHIVES, archive_name, loops, unpack
 
-ARCHIVES = sorted((Path(__file__).parent / "stored").glob("*.tar.xz"))
-
-
-@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
-def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    with tarfile.open(request.param) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        archive.extractall(tmp_path)
-    return tmp_path
+WITH_LOOP = ARCHIVES[1:9]
 
 
-def test_run_stored_by_earlier_version_can_be_inspected_and_resumed(stored: Path, ray: str) -> None:
-    folder = stored / "run"
-    assert "accuracy" in finish("status", str(folder)).stdout
-    assert "averaged" in finish("why", str(folder)).stdout
+def only_slowly_except(archives: list[Path], *numbers: int) -> list[object]:
+    quick = [f"format-{number}" for number in numbers]
+    return [pytest.param(each, marks=() if archive_name(each) in quick else pytest.mark.slow) for each in archives]
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=archive_name)
+def test_stored_run_goes_on_from_its_checkpoint(archive: Path, tmp_path: Path, ray: str) -> None:
+    folder = unpack(archive, tmp_path) / "interrupted"
     latest = json.loads(max(folder.glob("checkpoints/*/manifest.json")).read_text())
-    steps = {peer["peer_index"]: peer["local_step"] for peer in latest["peers"]}
-    words = (str(folder / "config.yaml"), f"train.local_steps={max(steps.values()) + 400}", "--resume")
-    run = train(folder, *words, address=ray)
-    assert {peer["peer_index"]: peer["local_step"] for peer in run.events("PeerStarted")[-2:]} == steps
+    step = latest["peers"][0]["local_step"]
+    has_epochs = yaml.safe_load((folder / "config.yaml").read_text())["train"].get("epochs")
+    length = "train.epochs=30" if has_epochs else f"train.local_steps={step + 200}"
+
+    run = train(folder, str(folder / "config.yaml"), length, "--resume", address=ray)
+    assert {each["peer_index"]: each["local_step"] for each in run.events("PeerStarted")}[0] == step
     assert run.summary["merged_accuracy"] > 0.95
+    assert yaml.safe_load((folder / "config.yaml").read_text())["format"] == run.summary["format"] == FORMAT
 
 
-@pytest.mark.slow
-def test_sweep_stored_by_earlier_version_resumes_and_finishes(stored: Path, ray: str) -> None:
-    with Run(stored / "sweep", "--resume", command="tune", address=ray) as sweep:
+@pytest.mark.parametrize("archive", only_slowly_except(WITH_LOOP, 2), ids=archive_name)
+def test_stored_loop_sees_each_sample_once_in_each_epoch(archive: Path, tmp_path: Path, ray: str) -> None:
+    runs = unpack(archive, tmp_path)
+    name = yaml.safe_load((runs / "loop/config.yaml").read_text())["train"]["loop"].partition(":")[0]
+    words = (f"train.loop=tests.stored.loops:{name}", f"train.loop_args.log={runs / 'seen'}")
+
+    train(runs / "loop", *words, "--resume", address=ray)
+    seen = [line for file in runs.glob("seen/*") for line in file.read_text().splitlines()]
+    assert len(seen) == len(set(seen)) == loops.NUM_EPOCHS * loops.NUM_SAMPLES
+
+
+@pytest.mark.parametrize("archive", only_slowly_except(ARCHIVES, 1), ids=archive_name)
+def test_stored_sweep_keeps_its_trials_and_runs_the_others(archive: Path, tmp_path: Path, ray: str) -> None:
+    folder = unpack(archive, tmp_path) / "sweep"
+    first = (folder / "trial-001/events.jsonl").read_bytes()
+
+    with Run(folder, "--resume", command="tune", address=ray) as sweep:
         assert sweep.finish().code == 0, sweep
-    report = json.loads((stored / "sweep" / "report.json").read_text())
-    assert report["trials"] == {"finished": 2, "stopped_early": 0, "failed": 0, "unfinished": 0}
-    assert min(trial["metrics"]["merged_accuracy"] for trial in report["ranking"]) > 0.95
+    report = json.loads((folder / "report.json").read_text())
+    assert report["trials"]["finished"] >= 4
+    assert report["trials"]["failed"] == report["trials"]["unfinished"] == 0
+    assert (folder / "trial-001/events.jsonl").read_bytes() == first

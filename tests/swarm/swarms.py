@@ -38,7 +38,7 @@ class Ended:
 
 
 def blocking(num_peers: int, *overrides: str) -> Config:
-    """Returns a config with a round at every step and no overlap, so that a test counts only rounds."""
+    """Returns a config with a round at every step and no delay, so that a test counts only rounds."""
     fixed = ("gossip.steps=1", "gossip.delay=0", f"swarm.num_peers={num_peers}", "swarm.final_s=20")
     return config.load(overrides=[*fixed, *overrides])
 
@@ -116,7 +116,7 @@ def _go_on_at(peer: GossipPeer, round: int) -> None:
 
 
 def at_one_round(peers: RemotePeerGroup) -> RemotePeerGroup:
-    """Moves the peers to the same round. Without overlap, a peer that is behind would end its next round alone."""
+    """Moves the peers to the same round. Without a delay, a peer that is behind would end its next round alone."""
     peers.call_all(_go_on_at, max(peers.call_all(next_round)))
     return peers
 

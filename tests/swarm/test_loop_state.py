@@ -111,4 +111,4 @@ def test_state_of_earlier_version_resumes_with_plain_mean() -> None:
     assert state["equal_steps"] is None
     del state["rescale"], state["equal_steps"]
     resumed = train(until=4, resumed=state)[2]
-    assert (resumed["rescale"], resumed["equal_steps"]) == (False, "if_auto")
+    assert (resumed["rescale"], resumed["equal_steps"]) == (False, False)

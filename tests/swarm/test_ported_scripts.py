@@ -72,7 +72,7 @@ def test_ranks_share_all_but_ignored_tensors_despite_eval_mode_own_decay_and_an_
 
 def train_unevenly(rank):
     # A peer of uneven ranks would add a late mean only at the end of the block.
-    gossip = {"steps": 4, "overlap": distributed.get_world_size() == 2}
+    gossip = {"steps": 4, "delay": None if distributed.get_world_size() == 2 else 0}
     model, ends = GossipDataParallel(nn.Linear(8, 1), config={"gossip": gossip}), []
     for longest in (1, 0):
         with model.join():

@@ -104,7 +104,9 @@ class Actor:
             case "read_reports":
                 return PendingRead(self, *args, **kwargs)
             case "describe":
-                description = PeerDescription(self._started, self.outbox.latest_of_each_kind(), self.is_running, False)
+                description = PeerDescription(
+                    self._started, self.outbox.latest_of_each_kind(), self.is_running, False, {}
+                )
                 return Reference(description, is_ready=self.is_running or self.index not in self._cluster.slow_starts)
             case "finish_model":
                 return Reference(

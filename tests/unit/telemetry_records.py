@@ -14,7 +14,6 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ray_gossip.config import Config, parse
-from ray_gossip.events.causes import parse_causes
 from ray_gossip.events.records import (
     AveragedTensor,
     Evaluation,
@@ -29,6 +28,7 @@ from ray_gossip.events.records import (
     RoundReport,
     Usage,
 )
+from ray_gossip.migrations.runs import parse_causes
 from ray_gossip.telemetry import RunLog, SwarmRound, SwarmState
 
 NUM_PEERS, TOTAL_STEPS, GB = 4, 40, 10**9

@@ -14,6 +14,7 @@ from ray_gossip.cli.predict import predict
 from ray_gossip.data import Scale
 from ray_gossip.data.description import DataDescription
 from ray_gossip.telemetry.earlier_runs import restore_results, set_results_aside
+from tests.unit.migrations.earlier_files import store_as_before
 from tests.unit.trainers import DIGITS
 
 GREY = DataDescription(in_shape=(1, 8, 8), num_outputs=2, class_names=("a\tb", "猫"), scale=Scale(mean=(0,), std=(1,)))
@@ -67,7 +68,11 @@ def test_reopened_run_gives_its_earlier_models_only_by_name(tmp_path):
         for place in (tmp_path, tmp_path.as_uri()):
             torch.testing.assert_close(load_model(f"{place}/model-{number}.pt").state_dict(), model.state_dict())
     summary = json.loads((tmp_path / "summary-1.json").read_text())
-    assert summary == {"model": str(tmp_path / "model-1.pt"), "run_dir": str(tmp_path), "run_id": "mlp"}
+    assert (summary["model"], summary["run_dir"], summary["run_id"]) == (
+        str(tmp_path / "model-1.pt"),
+        str(tmp_path),
+        "mlp",
+    )
 
     (tmp_path / "config.yaml").write_text("a mistake")
     restore_results(tmp_path, 2)
@@ -78,7 +83,7 @@ def test_reopened_run_gives_its_earlier_models_only_by_name(tmp_path):
 
 def test_run_of_earlier_version_keeps_the_thousand_outputs_of_torchvision(tmp_path):
     write_run(tmp_path, "model.factory=torchvision.models:squeezenet1_1", num_classes=1000)
-    (tmp_path / "config.yaml").write_text("model: {factory: 'torchvision.models:squeezenet1_1'}")
+    store_as_before(tmp_path / "config.yaml", "model.pretrained")
     assert load_model(tmp_path).num_classes == 1000
 
 

@@ -11,6 +11,7 @@ from ray_gossip.data.description import DataDescription
 from ray_gossip.models.inputs import with_expected_scale
 from ray_gossip.telemetry.replay import read_run_config
 from tests.image_folders import write_folder
+from tests.unit.migrations.earlier_files import store_as_before
 from tests.unit.models.test_library_models import build, differing
 from tests.unit.trainers import CPU, DIGITS, EVERYTHING, continue_from, snapshot_of
 
@@ -107,5 +108,5 @@ def test_weights_of_a_run_with_another_normalization_get_a_notice(folder_config,
 def test_run_of_an_earlier_version_resumes_with_its_normalization(folder_config, tmp_path):
     (file := tmp_path / "config.yaml").write_text(config.dump(folder_config(FACTORY)))
     assert scale_and_notices(read_run_config(tmp_path))[0] == HALVES
-    file.write_text(file.read_text().replace("  find_splits_by: structure\n", ""))
+    store_as_before(file, "data.skip_masks")
     assert scale_and_notices(read_run_config(tmp_path)) == (IMAGENET_SCALE, ())

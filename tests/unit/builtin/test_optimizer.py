@@ -5,7 +5,8 @@ import torch
 from torch import nn
 
 from ray_gossip.builtin.optimizer import build_optimizer, check_optimizer, lr_factor
-from ray_gossip.config import dump, load, parse, read_yaml
+from ray_gossip.config import dump, load, read_yaml
+from ray_gossip.config.loading import to_config
 from ray_gossip.driver.user_code_checks import check_functions_in_source, check_user_code_in_process
 from ray_gossip.errors import ConfigError
 from ray_gossip.state.eval_mode import set_optimizer_train_mode
@@ -105,7 +106,7 @@ def test_custom_optimizer_receives_parameters_lr_and_args(own):
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05)
     assert optimizer.param_groups[0]["params"] == list(model.parameters())
     assert notices == []
-    assert parse(read_yaml(dump(config))) == config
+    assert to_config(read_yaml(dump(config))) == config
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ import re
 import shlex
 import subprocess
 import sys
-import tarfile
 
 import pytest
 
 from tests.pages import ROOT, client_install_command
+from tests.stored import ARCHIVES, unpack
 from tests.unit.cli.test_silent_dashboard import dashboard  # noqa: F401
 
 LAPTOP = """
@@ -85,11 +85,7 @@ def test_command_that_cannot_work_on_a_laptop_is_one_line(platform, commands, fi
 
 @pytest.mark.thorough
 def test_client_on_macos_submits_and_reads_runs_and_sweeps(dashboard, tmp_path_factory):  # noqa: F811
-    stored = tmp_path_factory.mktemp("stored")
-    with tarfile.open(ROOT / "tests/job/stored/0.1.0.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        archive.extractall(stored)
-    sweep = next(stored.rglob("sweep.yaml")).parent
+    sweep = unpack(ARCHIVES[-1], tmp_path_factory.mktemp("stored")) / "sweep"
     run = next(sweep.rglob("events.jsonl")).parent
     (run / "logs").mkdir()
     (run / "logs" / "driver.log").write_text("2026-01-01T00:00:00.000Z a line\n")

@@ -18,8 +18,9 @@ from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
 from ray_gossip import cli
-from ray_gossip.config import dump, load, parse, parse_config_text
+from ray_gossip.config import dump, load, parse
 from ray_gossip.config.error_text import dotted_keys
+from ray_gossip.config.loading import read_config
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.tuning.settings import SweepConfig
 
@@ -260,7 +261,7 @@ def test_config_round_trips_through_dump_and_parse(words, argument):
     except ConfigError:
         values = {}
     config = parse({**values, "model": {"factory": "a:b", "args": {"x": argument}}})
-    assert parse(parse_config_text(dump(config).encode(), called="it")) == config
+    assert parse(read_config(dump(config).encode(), called="it")) == config
 
 
 def test_every_numeric_key_has_lower_and_upper_bound():

@@ -11,7 +11,7 @@ from ray_gossip.cli.config_arguments import load_config
 from ray_gossip.cli.standalone import single_peer_config
 from ray_gossip.config import DataConfig, dump, flags_by_key, load, parse, unused_setting_notices
 from ray_gossip.config.key_reference import USUAL_KEYS, describe_keys
-from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, write_yaml
+from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, to_config, write_yaml
 from ray_gossip.driver.preflight import check_configs, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.tuning.settings import SweepConfig
@@ -198,7 +198,7 @@ def test_relative_data_root_is_resolved_but_tilde_is_kept():
 )
 def test_shipped_configs_round_trip_and_have_no_unused_settings(path):
     config = load(path)
-    assert parse(read_yaml(dump(config))) == config
+    assert to_config(read_yaml(dump(config))) == config
     assert unused_setting_notices(config) == []
 
 
@@ -245,7 +245,7 @@ def test_saved_config_of_own_loop_leaves_out_defaults_of_built_in_loop():
     tree = config.read_yaml(config.dump(given))
     assert {"model", "data", "optimizer"}.isdisjoint(tree)
     assert tree["train"] == {"loop": "a:b", "loop_args": {}, "report_s": 2, "max_restores": 3}
-    assert config.parse(tree) == given
+    assert to_config(tree) == given
 
 
 def test_saved_config_finds_modules_next_to_the_original(tmp_path, monkeypatch):

@@ -2,7 +2,6 @@
 
 import dataclasses
 import itertools
-import zlib
 
 import numpy as np
 import pandas as pd
@@ -162,17 +161,6 @@ def test_dirichlet_shards_have_at_least_half_the_mean_size(num_classes, num_shar
     labels = balanced_labels(num_classes, 503)
     shards = data.deal(labels, num_shards, config=DataConfig(shards="dirichlet", dirichlet_alpha=alpha), seed=1)
     assert min(map(len, shards)) >= len(labels) / num_shards / 2
-
-
-def test_section_that_an_earlier_sweep_has_pickled_keeps_its_dirichlet_shards():
-    state = DIRICHLET.model_copy().__getstate__()
-    del state["__dict__"]["dirichlet_balance"]
-    stored = DataConfig.__new__(DataConfig)
-    stored.__setstate__(state)
-
-    shards = data.deal(torch.arange(10).repeat(5000), 8, config=stored, seed=1)
-    assert (min(map(len, shards)), max(map(len, shards))) == (95, 15_125)
-    assert zlib.crc32(torch.cat(shards).numpy().tobytes()) == 3308093921  # as that version has computed them
 
 
 def test_dirichlet_alpha_controls_label_skew():

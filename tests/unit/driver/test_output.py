@@ -13,8 +13,8 @@ from tests.unit.fake_cluster import Reference, fake_cluster
 
 
 def test_new_driver_continues_in_the_middle_of_a_line_and_masks_the_secret(tmp_path):
-    read = SimpleNamespace(remote=lambda requests: Reference(read_captured_output(tmp_path / "node", requests)))
-    actor = SimpleNamespace(_actor_id=b"a", read_output=read)
+    read = SimpleNamespace(remote=lambda requests, _: Reference(read_captured_output(tmp_path / "node", requests)))
+    actor = SimpleNamespace(_actor_id=b"a", read_output_and_files=read)
     secret = Secret(bytes(range(50, 82))).to_hex()
 
     shown = []

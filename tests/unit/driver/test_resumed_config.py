@@ -11,7 +11,6 @@ from ray_gossip.api import launch
 from ray_gossip.checkpoints.manifest import save_manifest
 from ray_gossip.checkpoints.position import BlockSet, EpochLayout, Position, SavedPosition
 from ray_gossip.config import dump, load
-from ray_gossip.config.gossip import FORMAT_LINE, PLAIN_MEAN
 from ray_gossip.driver.resume import (
     config_for_resume,
     describe_config_changes,
@@ -22,6 +21,7 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.checkpoints.test_checkpoints import write_checkpoint
+from tests.unit.migrations.earlier_files import store_as_before
 
 SECRET = ("data.factory=a:b", "data.args.hf_token=first-secret")
 
@@ -121,10 +121,9 @@ def test_finished_run_takes_keys_that_do_not_concern_its_training(tmp_path, chan
 
 def test_finished_run_of_an_earlier_version_takes_its_own_config(tmp_path):
     save_finished_run(tmp_path, "gossip.min_group_size=2")
-    file = tmp_path / "config.yaml"
-    file.write_text(file.read_text().removeprefix(FORMAT_LINE).replace("  delay: null\n", ""))
+    file = store_as_before(tmp_path / "config.yaml", "gossip.delay", "data.holdout")
     config, _ = config_for_resume(tmp_path, file)
-    assert len(describe_config_changes(config, tmp_path)) == 2
+    assert describe_config_changes(config, tmp_path) == []
     assert summary_if_finished(config, tmp_path)["run_id"] == "a"
 
 
@@ -148,49 +147,3 @@ def test_finished_run_is_extended_by_more_shared_steps(tmp_path):
     assert summary_if_finished(load(None, ["train.steps=101"]), tmp_path) is None
     with pytest.raises(ConfigError, match=r"set train\.steps above 100"):
         summary_if_finished(load(None, ["train.steps=99"]), tmp_path)
-
-
-@pytest.mark.parametrize(
-    ("overrides", "rescales"), [([], False), (["train.eval_every=3"], False), (["gossip.rescale=true"], True)]
-)
-def test_run_that_began_with_plain_mean_resumes_with_it(tmp_path, overrides, rescales):
-    save_run(tmp_path)
-    assert config_for_resume(tmp_path, None, overrides)[0].gossip.rescale
-    lines = (file := tmp_path / "config.yaml").read_text().splitlines(keepends=True)
-    file.write_text("".join(line for line in lines if line.split(":")[0].strip() not in PLAIN_MEAN))
-    gossip = config_for_resume(tmp_path, None, overrides)[0].gossip
-    assert (gossip.rescale, gossip.average_second_moments) == (rescales, False)
-
-
-@pytest.mark.parametrize(("overrides", "is_equal"), [([], True), (["gossip.steps=20"], False)])
-def test_run_of_an_earlier_version_has_equal_steps_only_with_an_automatic_interval(tmp_path, overrides, is_equal):
-    save_run(tmp_path)
-    assert config_for_resume(tmp_path, None, overrides)[0].gossip.wants_equal_steps(has_fixed_share=True)
-    file = tmp_path / "config.yaml"
-    file.write_text(file.read_text().replace("  delay: null\n", ""))
-    assert config_for_resume(tmp_path, None, overrides)[0].gossip.wants_equal_steps(has_fixed_share=True) == is_equal
-
-
-@pytest.mark.parametrize("overrides", [[], ["train.eval_every=3"]])
-def test_run_of_an_earlier_version_keeps_its_dirichlet_shards(tmp_path, overrides):
-    save_run(tmp_path, "data.shards=dirichlet")
-    assert config_for_resume(tmp_path, None, overrides)[0].data.dirichlet_balance
-    file = tmp_path / "config.yaml"
-    file.write_text(file.read_text().replace("  dirichlet_balance: true\n", ""))
-    assert not config_for_resume(tmp_path, None, overrides)[0].data.dirichlet_balance
-
-
-@pytest.mark.parametrize("fields", [{}, {"dirichlet_balance": True}], ids=["earlier", "current"])
-def test_checkpoint_without_its_run_keeps_its_dirichlet_shards(tmp_path, fields):
-    config = load(None, ["data.shards=dirichlet"])
-    write_checkpoint(tmp_path / "checkpoints", 100, model=config.model.model_dump(mode="json"), **fields)
-    _, start = prepare_starting_point(config, tmp_path, run_id="a", resume=True)
-    assert start.keep_shards(config).data.dirichlet_balance == bool(fields)
-
-
-def test_run_that_began_without_low_rank_resumes_with_fragments(tmp_path):
-    save_run(tmp_path)
-    assert config_for_resume(tmp_path, None, [])[0].gossip.low_rank == "auto"
-    file = tmp_path / "config.yaml"
-    file.write_text(file.read_text().replace("  low_rank: auto\n", ""))
-    assert config_for_resume(tmp_path, None, [])[0].gossip.low_rank is False

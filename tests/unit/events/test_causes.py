@@ -12,9 +12,9 @@ from ray_gossip.events.causes import (
     cause_codes,
     describe_causes,
     main_cause_code,
-    parse_causes,
 )
 from ray_gossip.events.records import to_json
+from ray_gossip.migrations.runs import parse_causes
 from ray_gossip.swarm.link.external_records import pack_record, unpack_record
 from ray_gossip.telemetry import read_records
 from tests.unit.telemetry_records import finished, report

@@ -3,7 +3,6 @@
 import ast
 import io
 import json
-import pickle
 from pathlib import Path
 
 import pytest
@@ -111,12 +110,6 @@ def test_notice_of_another_version_is_shown(fields, line):
 
 def test_silence_may_differ_between_peers():
     assert not flags_by_key(Config)["silence"].shared
-
-
-def test_config_pickled_without_the_key_silences_nothing():
-    config = Config()
-    del config.__dict__["silence"]
-    assert pickle.loads(pickle.dumps(config)).silence == ()
 
 
 def test_sweep_resumes_with_other_silenced_codes(tmp_path):

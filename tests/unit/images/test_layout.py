@@ -10,6 +10,7 @@ import pytest
 from ray_gossip import config, data
 from ray_gossip.config import DataConfig
 from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.images.layout import Folder, _find_splits_by_name
 
 CLASSES = [
     "cat dog",
@@ -132,11 +133,11 @@ def test_run_finds_the_truth_or_names_the_key_that_does(tmp_path, seed):
             if not tree.may_be_ambiguous or "data.train_split" not in str(error):
                 raise
             with contextlib.suppress(DataError):  # no tree is refused that its names would have explained
-                assert read_files(load(root, find_splits_by="name"), test_split=test_split) != tree.files, number
+                assert {*_find_splits_by_name(Folder(root))[0]} != {*tree.classes}, number
         else:
             if has_assumed(dataset):
                 assert tree.may_be_ambiguous, number
-                assert dataset.class_names == load(root, find_splits_by="name").class_names, number
+                assert dataset.class_names == tuple(sorted(_find_splits_by_name(Folder(root))[0])), number
             elif tree.has_hidden_splits:
                 assert dataset.class_names == tuple(sorted(tree.classes)), number
                 assert any("its subfolders" in each and "data.train_split" in each for each in dataset.notices), number

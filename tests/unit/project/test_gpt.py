@@ -1,9 +1,8 @@
-"""The built-in GPT: the text that it reads, its model, and sampling; also under the names of `configs/gpt.py`."""
+"""The built-in GPT: the text that it reads, its model, and sampling."""
 
 from __future__ import annotations
 
 import gzip
-import importlib
 import sys
 from pathlib import Path
 
@@ -11,43 +10,37 @@ import pytest
 import torch
 
 from ray_gossip import cli, config, data, models
+from ray_gossip.data.text import load_text, to_tokens
 from ray_gossip.driver.resume import config_for_resume
 from ray_gossip.driver.user_code_checks import check_functions_in_source
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.models.gpt import GPT
+from ray_gossip.models.gpt import GPT, load_model, sample
 from ray_gossip.system.text_files import read_text
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 TEXT = "»Das ist groß«, sagte Zoë.\nÇa va?\n" * 20
 
 
-@pytest.fixture
-def gpt(monkeypatch):
-    monkeypatch.syspath_prepend(str(CONFIGS))
-    yield importlib.import_module("gpt")
-    del sys.modules["gpt"]
-
-
-def read(gpt, folder: Path, stored: bytes) -> str:
+def read(folder: Path, stored: bytes) -> str:
     (folder / "input.txt").write_bytes(stored)
-    return bytes(gpt.read_tokens(folder / "input.txt", length=32).tolist()).decode()
+    return bytes(to_tokens(read_text(folder / "input.txt", length=32).encoded).tolist()).decode()
 
 
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"], ids=repr)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "latin-1"])
-def test_all_encodings_and_line_ends_give_same_tokens(gpt, tmp_path, encoding, line_end):
-    assert read(gpt, tmp_path, TEXT.replace("\n", line_end).encode(encoding)) == TEXT
+def test_all_encodings_and_line_ends_give_same_tokens(tmp_path, encoding, line_end):
+    assert read(tmp_path, TEXT.replace("\n", line_end).encode(encoding)) == TEXT
 
 
 @pytest.mark.parametrize(
     ("text", "encoding"), [("“5 €”\n", "cp1252"), ("Привет, мир 🙂\n", "utf-8"), ("Привет, мир\n", "utf-16-le")]
 )
-def test_characters_outside_latin_1_are_kept(gpt, tmp_path, text, encoding):
-    assert read(gpt, tmp_path, (text * 100).encode(encoding)) == text * 100
+def test_characters_outside_latin_1_are_kept(tmp_path, text, encoding):
+    assert read(tmp_path, (text * 100).encode(encoding)) == text * 100
 
 
-def test_utf_8_that_is_cut_in_a_character_stays_utf_8(gpt, tmp_path):
-    assert read(gpt, tmp_path, f"{TEXT}é".encode()[:-1]) == f"{TEXT}\ufffd"
+def test_utf_8_that_is_cut_in_a_character_stays_utf_8(tmp_path):
+    assert read(tmp_path, f"{TEXT}é".encode()[:-1]) == f"{TEXT}\ufffd"
 
 
 @pytest.mark.parametrize(
@@ -60,35 +53,35 @@ def test_utf_8_that_is_cut_in_a_character_stays_utf_8(gpt, tmp_path):
     ],
     ids=["empty", "only a mark", "short", "gzip"],
 )
-def test_unusable_file_is_refused(gpt, tmp_path, stored, message):
+def test_unusable_file_is_refused(tmp_path, stored, message):
     with pytest.raises(DataError, match=message):
-        read(gpt, tmp_path, stored)
+        read(tmp_path, stored)
 
 
 @pytest.mark.parametrize(("name", "reason"), [("missing.txt", "No such file"), (".", "it holds no file")])
-def test_unreadable_path_is_refused(gpt, tmp_path, name, reason):
+def test_unreadable_path_is_refused(tmp_path, name, reason):
     with pytest.raises(DataError, match=rf"cannot be read \({reason}"):
-        gpt.load_text(str(tmp_path / name))
+        load_text(str(tmp_path / name))
 
 
-def test_labels_are_next_bytes_and_test_split_is_last_tenth(gpt, tmp_path):
+def test_labels_are_next_bytes_and_test_split_is_last_tenth(tmp_path):
     (tmp_path / "input.txt").write_text("abc" * 102 + "xy" * 17)
-    dataset = gpt.load_text(str(tmp_path / "input.txt"))
+    dataset = load_text(str(tmp_path / "input.txt"))
     assert bytes(dataset.train_inputs.flatten().tolist()) == b"abc" * 96
     assert bytes(dataset.train_labels.flatten().tolist()) == b"bca" * 96
     assert bytes(dataset.test_inputs.flatten().tolist()) == b"xy" * 16
 
 
-def test_width_must_fit_heads(gpt):
+def test_width_must_fit_heads():
     with pytest.raises(ConfigError, match="width=100: give a multiple of 16"):
-        gpt.GPT((32,), 256, width=100)
+        GPT((32,), 256, width=100)
 
 
-def test_loaded_model_predicts_from_earlier_tokens_only(gpt, tmp_path):
-    model = gpt.GPT((8,), 256, width=32, num_layers=3)
+def test_loaded_model_predicts_from_earlier_tokens_only(tmp_path):
+    model = GPT((8,), 256, width=32, num_layers=3)
     torch.save(model.state_dict(), tmp_path / "model.pt")
     tokens = torch.arange(8)[None]
-    torch.testing.assert_close(gpt.load_model(tmp_path / "model.pt")(tokens[:, :5]), model(tokens)[:, :5])
+    torch.testing.assert_close(load_model(tmp_path / "model.pt")(tokens[:, :5]), model(tokens)[:, :5])
 
 
 def test_sampling_without_model_prints_one_line_error(tmp_path, capsys):
@@ -124,9 +117,9 @@ def test_file_that_mixes_encodings_is_named(tmp_path):
     assert read_text(file).notices == (f"{file}: 1 unreadable character, read as U+FFFD; does it mix encodings?",)
 
 
-def test_tiny_temperature_takes_the_likeliest_bytes(gpt):
-    model = gpt.GPT((8,), 256)
-    assert gpt.sample(model, "a", num_bytes=9, temperature=1e-45) == gpt.sample(model, "a", num_bytes=9, temperature=0)
+def test_tiny_temperature_takes_the_likeliest_bytes():
+    model = GPT((8,), 256)
+    assert sample(model, "a", num_bytes=9, temperature=1e-45) == sample(model, "a", num_bytes=9, temperature=0)
 
 
 def test_folder_list_and_pattern_give_the_text_of_one_file(tmp_path):
@@ -167,8 +160,7 @@ def test_unusable_text_gets_one_line_before_anything_starts(words, message, tmp_
     assert not Path("runs").exists()
 
 
-def test_saved_config_that_names_gpt_module_builds_and_resumes_without_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(sys, "path", [each for each in sys.path if each != str(CONFIGS)])
+def test_saved_config_that_names_gpt_module_builds_and_resumes_without_it(tmp_path):
     (tmp_path / "input.txt").write_text(TEXT)
     words = ["model.factory=gpt:GPT", "data.factory=gpt:load_text", f"data.args.path={tmp_path / 'input.txt'}"]
     saved = config.load(CONFIGS / "gpt.yaml", words)
@@ -176,4 +168,4 @@ def test_saved_config_that_names_gpt_module_builds_and_resumes_without_it(tmp_pa
     assert isinstance(models.build(saved.model, **data.load(saved.data).shapes, seed=0), GPT)
     (tmp_path / "config.yaml").write_text(config.dump(saved))
     (tmp_path / "events.jsonl").touch()
-    assert config_for_resume(tmp_path, CONFIGS / "gpt.yaml")[0] == saved
+    assert config_for_resume(tmp_path, None)[0] == saved

@@ -183,7 +183,8 @@ def test_no_other_module_uses_a_private_member_of_the_peer_or_its_runtime() -> N
 
 def test_only_the_table_of_data_sources_decides_by_their_names() -> None:
     comparison = re.compile(rf"""data\.name (==|!=|in|not in) |name\W* [=!]= "({"|".join(DATA_SOURCES)})\"""")
-    assert [path for path in MODULES if comparison.search(path.read_text())] == []
+    current = [path for path in MODULES if path.parent.name != "migrations"]  # these know the names of their time
+    assert [path for path in current if comparison.search(path.read_text())] == []
 
 
 def test_only_tests_import_tests() -> None:

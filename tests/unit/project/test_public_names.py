@@ -1,10 +1,8 @@
 """What `import ray_gossip` offers, and that it stays light."""
 
-import pickle
 import pydoc
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -30,14 +28,6 @@ def test_exported_names_exist_and_package_runs_as_module():
     command = [sys.executable, "-m", "ray_gossip", "--version"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60.0)
     assert ray_gossip.__version__ in done.stdout
-
-
-def test_stored_pickle_of_the_final_average_loads():
-    final = pickle.loads((Path(__file__).parent / "stored" / "final-0.1.0.pickle").read_bytes())
-
-    assert (final.has_mean, final.vanished_peers, final.outdated_peers) == (True, ("peer-02",), {})
-    assert "killed" in final.cause
-    assert "staleness_steps=1" in repr(final)
 
 
 def test_help_of_the_package_describes_lazily_imported_names():

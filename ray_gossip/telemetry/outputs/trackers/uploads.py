@@ -229,6 +229,7 @@ def _describe_entry(config: Config, run_dir: Path, *, key: str) -> Entry:
     if config.tracking.group is not None:
         name = f"{config.tracking.group}/{name}"
     values = dict(dotted_items(read_yaml(dump(config))))  # as in config.yaml
+    del values["format"]
     return Entry(key=key, name=to_masked_printable_line(name), config=values, run_dir=run_dir.absolute())
 
 

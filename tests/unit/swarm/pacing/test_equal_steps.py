@@ -17,9 +17,8 @@ from tests.unit.swarm.pacing.scripted_host import ScriptedHost
 @pytest.mark.parametrize(
     ("share", "gossip", "is_equal"),
     [
-        *(("fixed", each, True) for each in ({}, {"steps": 20}, {"outer": "nesterov"}, {"equal_steps": "if_auto"})),
+        *(("fixed", each, True) for each in ({}, {"steps": 20}, {"outer": "nesterov"})),
         *(("fixed", each, False) for each in ({"seconds": 1}, {"matchmaking_s": 1}, {"schedule": "hivemind"})),
-        *(("fixed", {"equal_steps": "if_auto"} | each, False) for each in ({"steps": 20}, {"outer": "nesterov"})),
         ("fixed", {"equal_steps": False}, False),
         ("shared", {}, False),
         ("open", {}, False),

@@ -17,7 +17,7 @@ from tests.unit.swarm.pacing.scripted_host import STEP_S, ScriptedHost
 
 @pytest.mark.parametrize("share", ["fixed", "shared"])
 @pytest.mark.parametrize("allreduce_s", [0.01, 30.0])
-@pytest.mark.parametrize(("gossip", "delay"), [({"delay": 0}, 0), *(({"delay": k}, k) for k in (0, 3, 5))])
+@pytest.mark.parametrize(("gossip", "delay"), [({"delay": k}, k) for k in (0, 3, 5)])
 def test_mean_is_applied_exactly_after_its_delay(gossip, delay, allreduce_s, share):
     host = ScriptedHost(share, steps=5, **gossip)
     host.allreduce_s = allreduce_s
@@ -60,7 +60,6 @@ def test_paused_groupmate_makes_the_mean_late_with_a_notice():
     [
         ({"steps": 5, "delay": 6}, "lower delay"),
         ({"outer": "nesterov", "delay": 21}, "interval of 20"),
-        ({"delay": 0, "delay": 1}, "leave overlap out"),
         ({"delay": -1}, "gossip.delay"),
         ({"equal_steps": "maybe"}, "true or false"),
     ],
@@ -79,7 +78,7 @@ def test_only_a_fixed_pace_with_equal_steps_is_repeatable():
 
 def test_only_peers_with_a_round_at_every_step_and_no_fixed_delay_listen():
     assert all(GossipConfig(steps=steps).allows_listening for steps in ("auto", 1))
-    for gossip in ({"delay": 0}, {"delay": 1}, {"delay": 0}, {"steps": 2}, {"seconds": 1}, {"outer": "nesterov"}):
+    for gossip in ({"delay": 0}, {"delay": 1}, {"steps": 2}, {"seconds": 1}, {"outer": "nesterov"}):
         assert not GossipConfig(**gossip).allows_listening
 
 
@@ -333,7 +332,7 @@ def test_automatic_interval_is_a_fixed_delay_also_on_a_slow_link():
     assert (host.pacer.round.interval_steps, host.delays[-1]) == (2, 2)
 
 
-@pytest.mark.parametrize(("gossip", "bits"), [({"delay": 0}, 4), ({"delay": 0}, 4), ({"delay": 1}, 0)])
+@pytest.mark.parametrize(("gossip", "bits"), [({"delay": 0}, 4), ({"delay": 1}, 0)])
 def test_peers_propose_to_wait_and_do_so_unless_means_must_be_late(gossip, bits):
     host = ScriptedHost(waiting_bits=4, **gossip)
     host.allreduce_s = 0.001

@@ -12,6 +12,7 @@ from rich.console import Console
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluating, Notice, PeerDone
+from ray_gossip.migrations.runs import upgrade_summary
 from ray_gossip.telemetry import RunWarning, SwarmState
 from ray_gossip.telemetry.outputs.console import LiveView, PlainView, open_progress_view, peer_table
 from ray_gossip.telemetry.outputs.status_text import (
@@ -279,7 +280,7 @@ class TestPrintedSummary:
         summary["time_to_first_step_s"] = 5.0
         summary["model"] = str(run_dir / "model.pt")
         stream = io.StringIO()
-        print_summary(summary | changes, run_dir, stream=stream)
+        print_summary(upgrade_summary(summary | changes, called="it"), run_dir, stream=stream)
         return stream.getvalue()
 
     def test_summary_shows_results_and_file_locations(self):

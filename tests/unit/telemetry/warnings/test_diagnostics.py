@@ -239,7 +239,7 @@ class TestIsolatedPeer:
         ({"steps": "auto"}, {"blocked_s": 0.3 * INTERVAL_S}, 0, ""),  # it limits that time itself
         ({}, {"blocked_s": 0.3 * INTERVAL_S}, 1, "set gossip.steps=auto, or raise gossip.steps"),
         ({"delay": 0}, {"blocked_s": 0.25 * INTERVAL_S}, 0, ""),
-        ({"delay": 0}, {"blocked_s": 0.27 * INTERVAL_S}, 1, "gossip.overlap"),
+        ({"delay": 0}, {"blocked_s": 0.27 * INTERVAL_S}, 1, "gossip.delay"),
     ],
 )
 def test_late_or_blocking_rounds_warn_with_config_key_to_change(gossip, rounds, num_warnings, key):

@@ -3,13 +3,13 @@
 import pytest
 import torch
 
-from ray_gossip.swarm.joining.averaging_state import split_stored_vector
+from ray_gossip.migrations.checkpoints import upgrade_averaging_state
 
 OUTER = {"anchor": [2, 3], "velocity": [4, 5]}
 
 
 def split(values):
-    parts = split_stored_vector(torch.tensor(values, dtype=torch.float32), num_parameters=2)
+    parts = upgrade_averaging_state(torch.tensor(values, dtype=torch.float32), num_parameters=2)
     return {name: each.tolist() for name, each in parts.items()}
 
 

@@ -1,9 +1,6 @@
-"""Writes an archive of an interrupted run and an interrupted sweep, as the installed version stores them.
+"""Writes an archive of the runs and the sweep that the installed version stores. Run it before you raise `FORMAT`.
 
-    python -m tests.job.stored_runs tests/job/stored/VERSION.tar.xz
-
-Do this with each release that stores something in another way. `test_stored_runs.py` continues the runs of all
-archives on the current code, so archives are added and never replaced.
+python -m tests.stored.make_archive tests/stored/format-10.tar.xz
 """
 
 from __future__ import annotations
@@ -17,7 +14,12 @@ import time
 from pathlib import Path
 
 START = ("swarm.num_peers=2", "model.name=mlp", "gossip.steps=20", "checkpoint.every_steps=100", "checkpoint.keep=1")
-TRIALS = ("space.optimizer.lr.grid=[0.05, 0.1]", "tune.scheduler=none", "tune.max_concurrent=1")
+TRIALS = (
+    "space.optimizer.lr.grid=[0.02, 0.05, 0.1, 0.2]",
+    "tune.seeds=1",
+    "tune.scheduler=none",
+    "tune.max_concurrent=1",
+)
 START_S = 300.0
 
 
@@ -37,12 +39,16 @@ def interrupted(command: str, folder: Path, *words: str, saved: str) -> None:
 def main(archive: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         runs = Path(folder)
-        interrupted("train", runs / "run", "train.local_steps=100000", saved="checkpoints/*/manifest.json")
+        subprocess.run(["ray-gossip", "train", *START, "--run-dir", runs / "finished"], check=True)
+        interrupted("train", runs / "interrupted", "train.local_steps=100000", saved="checkpoints/*/manifest.json")
         steps = ("train.local_steps=1500", *TRIALS)
         interrupted("tune", runs / "sweep", *steps, saved="trial-002/checkpoints/*/manifest.json")
+
         with tarfile.open(archive, "w:xz") as file:
-            for name in ("run", "sweep"):
-                file.add(runs / name, name)
+            for path in sorted(runs.rglob("*")):
+                is_curve_or_picture = "tfevents" in path.name or path.suffix in (".png", ".pdf")
+                if path.is_file() and path.suffix != ".log" and not is_curve_or_picture:
+                    file.add(path, str(path.relative_to(runs)))
 
 
 if __name__ == "__main__":
