@@ -20,7 +20,7 @@ def only_slowly_except(archives: list[Path], *numbers: int) -> list[object]:
     return [pytest.param(each, marks=() if archive_name(each) in quick else pytest.mark.slow) for each in archives]
 
 
-@pytest.mark.parametrize("archive", ARCHIVES, ids=archive_name)
+@pytest.mark.parametrize("archive", only_slowly_except(ARCHIVES, 1, 3, 8), ids=archive_name)
 def test_stored_run_goes_on_from_its_checkpoint(archive: Path, tmp_path: Path, ray: str) -> None:
     folder = unpack(archive, tmp_path) / "interrupted"
     latest = json.loads(max(folder.glob("checkpoints/*/manifest.json")).read_text())

@@ -44,7 +44,7 @@ def test_commands_show_the_stored_results(runs, capsys):
         ("status", "interrupted", "is saved: continue it with --resume"),
         ("status", "sweep", "trial"),
     ]:
-        assert cli.main([command, str(runs / folder)]) == (0 if folder == "finished" else 3)  # 3: unfinished
+        assert cli.main([command, str(runs / folder)]) == (3 if folder == "interrupted" else 0)
         assert expected in capsys.readouterr().out
 
 

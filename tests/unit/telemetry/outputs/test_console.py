@@ -277,7 +277,7 @@ class TestPrintedSummary:
         summary |= {"rounds": {"averaged": 80, "partial": 0, "alone": 0, "failed": 2}, "consensus_distance": 0.00123}
         summary |= {"samples_per_s": 4321.0, "bytes_sent": 12_300_000, "averaged_tensors": 4, "averaged_bytes": 264_192}
         summary |= {"wall_s": 48.21, "peers_lost": [{"peer_index": 1, "cause": "its process died"}]}
-        summary["time_to_first_step_s"] = 5.0
+        summary |= {"time_to_first_step_s": 5.0, "recovery": None}
         summary["model"] = str(run_dir / "model.pt")
         stream = io.StringIO()
         print_summary(upgrade_summary(summary | changes, called="it"), run_dir, stream=stream)
