@@ -110,7 +110,7 @@ def _fixed_values(keys: Tree) -> Settings:
 
 def _dotted_keys(tree: Tree) -> Settings:
     """Returns the keys of all sections, whether they are written dotted or nested."""
-    settings = {}
+    settings: Settings = {}
     for name, value in tree.items():
         if isinstance(value, dict) and "." not in name and not _is_distribution(value):
             settings |= {f"{name}.{key}": each for key, each in value.items()}

@@ -100,9 +100,7 @@ USES = [
     Use("TrialScheduler", "_metric", SCHEDULER_TESTS),
     Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
-    Use(
-        "ray.train", "_internal _TrainingResult _latest_checkpoint_result", "job/test_population.py"
-    ),
+    Use("ray.train", "_internal _TrainingResult _latest_checkpoint_result", "job/test_population.py"),
     Use("TuneController", "_actor_force_cleanup_timeout", "job/test_stopping.py"),
     Use("TuneController", "_actor_manager _resetting_trials _trial_task_failure", "job/test_sweep_failures.py"),
     Use("ray.data", "_IterableFromIterator", "job/test_streams.py"),
