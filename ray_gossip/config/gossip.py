@@ -31,7 +31,7 @@ _EXPECTED_VALUES = {  # pydantic's own errors would not name all that these keys
     "low_rank": "auto, false, or a rank from 1 to 1000",
 }
 _MIN_BYTES_PER_S = 10e3  # far below any link on which training is possible
-_BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
+_BITS = {"none": 32, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
 # Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
 PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
 FORMAT_LINE = "# format: 9\n"  # begins the stored config of a run or a sweep
@@ -136,8 +136,9 @@ class GossipConfig(Section):
     longer."""
     schedule: Annotated[Literal["grid", "random", "ring", "all", "local", "hivemind"], _OPTION] = "grid"
     """How groups are formed. grid: peers average along the rows, columns and further axes of a grid in turn. random:
-    new groups in each round, which need more bits. ring: neighbours; mixes slowly. all: one group. local: within
-    a node, see cross_every. hivemind: hivemind's matchmaking, for comparison; its small groups mix poorly."""
+    new groups in each round, which send float32. ring: neighbours; mixes slowly. all: one group. local: within
+    a node, see cross_every. hivemind: hivemind's matchmaking, for comparison; it sends float32, and its small groups
+    mix poorly."""
     groups: OwnGroups | None = None
     """Your own topology, instead of `schedule`: the groups of each round by peer index. The list repeats, and holds at
     most 8 rounds. A peer that a round does not list sits it out. A ring of four: [[[0,1],[2,3]], [[1,2],[3,0]]]."""
@@ -159,20 +160,20 @@ class GossipConfig(Section):
     rounds ignore it."""
     robust: Literal["none", "clip", "trimmed"] = "none"
     """Limits a faulty peer. clip: to twice the usual distance from the median; honest means are unchanged.
-    trimmed: drops the top and bottom quarter of each value. Needs groups of 3 (trimmed: 4), better 5. Not for label
-    skew or very unequal speeds."""
+    trimmed: drops the top and bottom quarter of each value. Needs groups of 3 (trimmed: 4), better 5. It sends
+    float32. Not for label skew or very unequal speeds."""
     average_momentum: bool = False
     """Also average SGD's momentum, uncompressed. For short intervals and skewed shards."""
     extra_tensors: Annotated[tuple[str, ...], _PER_PEER] = ()
     """Tensors to average although they do not train at the start: an EMA, a codebook, layers that are unfrozen later.
     Give their names or those of their modules, in which * matches any text."""
-    compression: Literal["auto", "none", "8bit", "4bit", "2bit", "fp16", "int8"] = "auto"
+    compression: Literal["auto", "none", "8bit", "4bit", "2bit"] = "auto"
     """The bits that a round sends for each parameter. auto: two to eight, as the link allows, and on a very slow link
     less, see `low_rank`. auto does not compress if `steps` is a number, or with seconds, outer, robust,
     fragments or average_momentum. none: float32. 8bit, 4bit, 2bit: a fixed number of bits for the difference from the
-    group's previous mean. fp16, int8: 16 or 8 bits, also in random groups and with `robust`. These two send the
-    difference from the start or from the last exact round, which keeps growing, so set exact_every with int8. With
-    average=gradients, auto is eight bits, or with SGD four if that saves a quarter of a step's time."""
+    group's previous mean; not with robust or schedule=hivemind. Groups that change in every round have no such mean,
+    so they send float32, for as much of the model as these bits allow. With average=gradients, auto is eight bits, or
+    with SGD four if that saves a quarter of a step's time."""
     low_rank: Annotated[int, Field(ge=1, le=MAX_RANK)] | Literal["auto"] | Literal[False] = "auto"
     """Rounds send only the main directions in which each weight matrix moves, as PowerSGD does. auto: where
     compression=auto has fewer than 1.25 bits for each parameter. false:
@@ -185,9 +186,9 @@ class GossipConfig(Section):
     warmup_rounds: Count = 0
     """Rounds over which the interval grows linearly to its full length, if peers drift apart early."""
     exact_every: Count = 0
-    """Every n-th round computes the exact mean of the whole swarm; 0: never. Use it with compression=int8, or if peers
-    drift apart. Such a round sends the uncompressed model once for each axis of the grid, and takes no outer step. If
-    the number of peers has a prime factor above group_size, all peers form one group for it."""
+    """Every n-th round computes the exact mean of the whole swarm; 0: never. Use it if peers drift apart. Such a round
+    sends the uncompressed model once for each axis of the grid, and takes no outer step. If the number of peers has a
+    prime factor above group_size, all peers form one group for it."""
     consensus_target: float | None = Field(None, ge=1e-9, le=1e9)
     """Lengthens the interval up to eight times while the consensus distance, relative to the parameter norm, is far
     below this. Try 0.01 to 0.05 to save bytes late in training."""
@@ -306,20 +307,12 @@ class GossipConfig(Section):
     @property
     def is_quantized(self) -> bool:
         """Whether rounds keep a budget of bits by quantizing updates: 8bit, 4bit, 2bit, and usually auto."""
-        return not self.auto_compression_obstacle if self.compression == "auto" else self.compression.endswith("bit")
+        return not self.auto_compression_obstacle if self.compression == "auto" else self.compression != "none"
 
     @property
     def is_compressed(self) -> bool:
         """Whether a round may send fewer than 32 bits for each parameter."""
-        return self.is_quantized or self.bits < 32
-
-    @property
-    def has_moving_references(self) -> bool:
-        """Whether a lasting group sends the differences from its previous mean.
-
-        With `robust` it does not, because one peer could give its groupmates different references for good.
-        """
-        return self.is_quantized and self.robust == "none"
+        return self.is_quantized
 
     @property
     def has_frequent_rounds(self) -> bool:
@@ -368,14 +361,13 @@ class GossipConfig(Section):
             return not self.delay
         return self.steps == 1 and self.fixed_delay == 0 and self.outer == "none"
 
-    def needs_common_reference(self, num_axes: int) -> bool:
-        """Returns whether peers keep the parameters of the start or the last exact round, for groups that change.
+    @property
+    def compression_obstacle(self) -> str:
+        """The setting with which rounds can only send float32, or "".
 
-        Args:
-            num_axes: the groups whose references move. A swarm with another schedule than these two may outgrow them.
+        With `robust`, one peer could give its groupmates different references for good.
         """
-        groups_may_change = not num_axes or self.schedule not in ("grid", "all")
-        return self.is_compressed and groups_may_change and self.group_size > 1
+        return self._first_setting({"robust": self.robust != "none", "schedule": self.schedule == "hivemind"})
 
     @property
     def auto_compression_obstacle(self) -> str:
@@ -479,10 +471,10 @@ class GossipConfig(Section):
                 f"fragments={self.fragments} needs groupmates that are in the same round, which schedule=hivemind does "
                 "not ensure; leave one of them out"
             )
-        if self.is_quantized and self.schedule == "hivemind":  # it would send fragments
+        if self.is_quantized and self.compression_obstacle:
             raise ValueError(
-                f"compression={self.compression} does not work with schedule=hivemind; set compression=int8, or leave "
-                "schedule out"
+                f"compression={self.compression} does not work with {self.compression_obstacle}, which sends float32; "
+                "leave one of them out"
             )
         if self.robust != "none" and self.weight_by_samples:
             raise ValueError(f"weight_by_samples has no effect with robust={self.robust}; leave one of them out")

@@ -190,7 +190,8 @@ def _compression_notices(config: Config) -> list[str]:
     obstacle = gossip.auto_compression_obstacle
     if not obstacle or gossip.steps != "auto" or gossip.group_size == 1 or config.engine == "hivemind":
         return []
-    return [f"gossip.compression=auto does not compress with {obstacle}; on a slow network, set it to fp16 or int8"]
+    advice = "" if gossip.compression_obstacle else "; on a slow network, set it to 8bit"
+    return [f"gossip.compression=auto does not compress with {obstacle}{advice}"]
 
 
 def _short_run_notices(config: Config) -> Iterator[str]:

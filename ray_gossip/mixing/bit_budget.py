@@ -23,15 +23,13 @@ _NUM_PROBES = 3
 _PROBE_EVERY = 32  # rounds
 
 
-def min_bits(*, is_lasting: bool, has_reference: bool) -> int:
+def min_bits(*, is_lasting: bool) -> int:
     """Returns the fewest bits whose rounding errors stay below an update.
 
-    A lasting group sends the latest updates, any other the sum of all since the common reference. Without a reference
-    it sends the weights themselves, and a large one would drown the others of its block.
+    A lasting group sends the latest updates. Any other sends the weights themselves, and a large one would drown the
+    others of its block.
     """
-    if not has_reference:
-        return 32
-    return 2 if is_lasting else 16
+    return 2 if is_lasting else 32
 
 
 @functools.lru_cache(16)

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.own_groups import Groups as Groups
 from ray_gossip.config.own_groups import OwnGroups
 from ray_gossip.mixing.own_groups import fit_own_groups
@@ -28,6 +29,7 @@ from ray_gossip.mixing.own_groups import fit_own_groups
 Schedule = str | OwnGroups  # one of SCHEDULES, or the value of `gossip.groups`
 _Order = NDArray[np.intp]  # [num_members], positions
 
+NO_AXIS = -1  # of a round whose groups do not last
 _DEALS = 64  # a ragged grid repeats after this many rounds, which bounds the work per round
 
 
@@ -101,13 +103,48 @@ def padded_grid_size(num_members: int, group_size: int) -> int:
     return next((size for size in sizes if grid_shape(size, group_size)), num_members)
 
 
-def num_lasting_groups(schedule: Schedule, num_members: int, group_size: int) -> int:
-    """Returns the number of groups in which a member meets in turn, or 0 if its groups keep changing."""
+def num_lasting_groups(schedule: Schedule, num_members: int, group_size: int, *, cross_every: int = 4) -> int:
+    """Returns the number of groups in which a member meets in turn, its *axes*, or 0 if its groups keep changing."""
     if not isinstance(schedule, str):
         return len(schedule)
-    if schedule == "all" or (num_members <= group_size and schedule != "local"):
+    if schedule == "local":
+        num_across = num_lasting_groups("ring", num_members, group_size)
+        return num_across if cross_every == 1 else 1 + num_across
+    if schedule == "all" or num_members <= group_size:
         return 1
+    if schedule == "ring":  # two turns of pairs would leave a gap in a ring of an odd number
+        return 3 if group_size == 2 and num_members % 2 else 2
     return len(grid_shape(num_members, group_size) or ()) if schedule == "grid" else 0
+
+
+def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
+    """Returns which of a member's lasting groups meets in a round, or NO_AXIS if it has none."""
+    if not num_axes:
+        return NO_AXIS
+    turn = round // gossip.fragments
+    if not _has_node_axis(gossip, num_axes):
+        return turn % num_axes
+
+    num_crossings, position = divmod(turn, gossip.cross_every)
+    is_across = position == gossip.cross_every - 1
+    return 1 + num_crossings % (num_axes - 1) if is_across else 0
+
+
+def count_meetings(gossip: GossipConfig, round: int, num_axes: int) -> int:
+    """Returns about how many earlier rounds had the same axis as this one."""
+    if not _has_node_axis(gossip, num_axes):
+        return round // max(1, num_axes)
+
+    turn, fragment = divmod(round, gossip.fragments)
+    num_crossings = turn // gossip.cross_every
+    is_across = axis_of_round(gossip, round, num_axes) > 0
+    num_turns = num_crossings // (num_axes - 1) if is_across else turn - num_crossings
+    return num_turns * gossip.fragments + fragment
+
+
+def _has_node_axis(gossip: GossipConfig, num_axes: int) -> bool:
+    """Returns whether axis 0 lies within a node. It then takes all rounds but those across nodes."""
+    return gossip.schedule == "local" and gossip.cross_every > 1 and num_axes > 1
 
 
 @functools.cache
@@ -196,15 +233,19 @@ def _ragged_grid_member_order(num_members: int, num_groups: int, times: int) -> 
 
 
 def _ring_groups(request: _ScheduleInput) -> Iterable[_Order]:
-    """Groups of neighbours on a ring. The cuts move by half a group each round, so values travel around the ring.
+    """Groups of neighbours on a ring.
 
     It serves as a baseline: unlike random groups, it mixes more slowly as the swarm grows.
     """
+    return _cut_ring(np.arange(request.num_members), request, turn=request.round)
+
+
+def _cut_ring(ring: _Order, request: _ScheduleInput, *, turn: int) -> list[_Order]:
+    """The cuts move by half a group, and then return. A group links two of the previous turn, so all are connected."""
     num_groups = _num_groups(request)
-    largest = math.ceil(request.num_members / num_groups)  # may be much less than group_size
-    shift = request.round * (largest // 2)
-    ring = np.roll(np.arange(request.num_members), -(shift % request.num_members))
-    return np.array_split(ring, num_groups)
+    largest = math.ceil(len(ring) / num_groups)  # may be much less than group_size
+    shift = turn % num_lasting_groups("ring", len(ring), request.group_size) * (largest // 2)
+    return np.array_split(np.roll(ring, -shift), num_groups)
 
 
 def _single_group(request: _ScheduleInput) -> Iterable[_Order]:
@@ -213,20 +254,36 @@ def _single_group(request: _ScheduleInput) -> Iterable[_Order]:
 
 
 def _node_local_groups(request: _ScheduleInput) -> Iterable[_Order]:
-    """Random groups within each node, where the network is fast; every `cross_every`-th round, across nodes.
+    """Groups within each node, where the network is fast; every `cross_every`-th round, groups across nodes.
 
-    A cross round lines members up node after node and deals them out, so that a group holds as few members of
-    one node as possible: at most one if no node has more members than there are groups.
+    The rounds across nodes are those of a ring, because a single partition could leave the swarm in pieces.
     """
     if request.nodes is None or len(request.nodes) != request.num_members:
         raise ValueError(f"schedule 'local' needs the node of each of the {request.num_members} members")
-    by_node: dict[Hashable, list[int]] = {}  # in shuffled order, nodes and their members alike
-    for position in _seeded_permutation(request.num_members, request.seed, request.round).tolist():
-        by_node.setdefault(request.nodes[position], []).append(position)
-    members = [np.array(positions) for positions in by_node.values()]
-    if request.round % request.cross_every == request.cross_every - 1:
-        return _split_round_robin(np.concatenate(members), _num_groups(request))
-    return [group for node in members for group in np.array_split(node, math.ceil(len(node) / request.group_size))]
+    by_node: dict[Hashable, list[int]] = {}
+    for position, node in enumerate(request.nodes):
+        by_node.setdefault(node, []).append(position)
+    nodes = list(by_node.values())
+
+    num_crossings, position = divmod(request.round, request.cross_every)
+    if position == request.cross_every - 1:
+        return _cut_ring(_interleave_nodes(nodes, request), request, turn=num_crossings)
+    return [group for node in nodes for group in np.array_split(node, math.ceil(len(node) / request.group_size))]
+
+
+def _interleave_nodes(nodes: Sequence[Sequence[int]], request: _ScheduleInput) -> _Order:
+    """Returns the first member of each node, then the second of each, and so on. Neighbours are on different nodes.
+
+    If a group has no room for all nodes, each pass takes them in another order. The members of one node then meet
+    different nodes, and many nodes mix as fast as in random groups.
+    """
+    passes = []
+    for rank in range(max(map(len, nodes))):
+        members = np.array([node[rank] for node in nodes if rank < len(node)])
+        if len(members) > request.group_size:
+            members = members[_seeded_permutation(len(members), request.seed, rank)]
+        passes.append(members)
+    return np.concatenate(passes)
 
 
 def _num_groups(request: _ScheduleInput) -> int:
@@ -245,8 +302,8 @@ def _seeded_permutation(num_members: int, *seed: int) -> _Order:
 
 
 # A schedule returns every slot once, in groups of at most `group_size`, which may be 1; only "all" ignores that size.
-# If all slots fit into one group, it returns that group. Only the groups that `num_lasting_groups` counts keep their
-# own reference. See also `is_slow_mixing`, and `GossipConfig.needs_common_reference`.
+# If all slots fit into one group, it returns that group. Only the groups that `num_lasting_groups` counts keep a
+# reference, and can send fewer than 32 bits. See also `axis_of_round` and `is_slow_mixing`.
 _SCHEDULES: dict[str, Callable[[_ScheduleInput], Iterable[_Order]]] = {
     "random": _random_groups,
     "grid": _grid_groups,

@@ -138,7 +138,7 @@ def test_round_timeout_warning_appears_in_terminal_files_and_tensorboard(ray: st
     """The model is large, because the round of a small one often ends within the deadline of 1 ms."""
     words = ("swarm.num_peers=2", "train.local_steps=40", "gossip.steps=1", "gossip.allreduce_s=0.001")
     wide = ("model.factory=tests.job.networks:Wide", "model.args={step_s: 0.05, width: 60000}")
-    run = train(tmp_path / "run", *words, *wide, "gossip.compression=int8", address=ray)
+    run = train(tmp_path / "run", *words, *wide, "gossip.compression=8bit", address=ray)
     (warning,) = (each for each in run.summary["troubles"] if each["kind"] == "rounds")
     assert "gossip.allreduce_s" in warning["text"]
     assert warning["first_round"] in {

@@ -44,7 +44,7 @@ def watch_event_loop(longest_s):
 @pytest.mark.slow
 def test_outer_momentum_exact_round_and_final_average_do_not_block_event_loop():
     """It checks processor time, because a busy machine pauses any thread. One sketch of this model takes 0.06 s."""
-    words = ("gossip.outer=nesterov", "gossip.compression=int8", "gossip.exact_every=3", "gossip.matchmaking_s=60")
+    words = ("gossip.outer=nesterov", "gossip.compression=8bit", "gossip.exact_every=3", "gossip.matchmaking_s=60")
     with start_swarm(blocking(2, *words), SIZE, build=WatchedPeer) as peers:
         peers.call_all(GossipPeer.run_round)  # it opens the connections
         peers.call_all(WatchedPeer.take_longest_pause_s)

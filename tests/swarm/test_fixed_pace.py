@@ -76,7 +76,7 @@ def test_run_repeats_under_load_with_empty_kernel_cache(tmp_path):
     [
         {"steps": 1, "delay": 1, "compression": "4bit"},
         pytest.param({"steps": 4, "delay": 0, "outer": "nesterov", "exact_every": 3}, marks=pytest.mark.slow),
-        pytest.param({"steps": 2, "delay": 1, "fragments": 2, "compression": "int8"}, marks=pytest.mark.slow),
+        pytest.param({"steps": 2, "delay": 1, "fragments": 2, "compression": "8bit"}, marks=pytest.mark.slow),
     ],
     ids=str,
 )

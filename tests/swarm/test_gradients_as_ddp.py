@@ -138,7 +138,7 @@ def test_uncompressed_gradients_give_the_weights_of_ddp(features, machines):
     assert compare(features, machines, "none") < 1e-5
 
 
-@pytest.mark.parametrize("compression", ["4bit", *map(slow, ["auto", "2bit", "int8"])])
+@pytest.mark.parametrize("compression", ["4bit", *map(slow, ["auto", "2bit", "8bit"])])
 def test_all_ranks_hold_the_same_bits_after_every_step(compression):
     assert 0 < compare("clip scaler sparse checkpoint", (3,), compression) < 0.1
 

@@ -163,19 +163,6 @@ def test_outer_momentum_preserves_swarm_mean_after_incomplete_exact_round() -> N
         assert sum(get_values(peers)) / 4 == pytest.approx(300)
 
 
-@pytest.mark.slow
-def test_int8_has_no_common_reference_until_exact_round_completes() -> None:
-    with swarm_of(4, "gossip.exact_every=2", "gossip.compression=int8") as peers:
-        int8_bytes = run_round(peers)[0].bytes_sent
-        set_values(peers, VALUES)
-        peers[0].call(BreakingPeer.break_in, 2)
-        run_round(peers)
-        assert all(cause_codes(report.causes) == {Code.NEW_REFERENCE} for report in run_round(peers))
-        run_round(peers)
-        assert all(0 < report.bytes_sent < 1.2 * int8_bytes for report in run_round(peers))
-        assert get_values(peers) == pytest.approx([300] * 4)
-
-
 @pytest.mark.parametrize(
     ("group_size", "alpha", "failing", "expected"),
     [

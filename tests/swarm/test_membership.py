@@ -66,26 +66,6 @@ def settings(*overrides: str) -> Config:
     return config.load(None, ["gossip.group_size=2", *overrides])
 
 
-@pytest.mark.slow
-def test_joining_peer_receives_int8_compression_reference() -> None:
-    """It comes from the donor, since this swarm runs no exact round."""
-    options = settings("swarm.num_peers=2", "gossip.steps=10", "gossip.compression=int8")
-    with start_swarm(options, SIZE) as starters:
-        starters.call_with_per_peer_argument(GossipPeer.set_values, [torch.linspace(-1, 1, SIZE)] * 2)
-        before = starters.call_all(paced_rounds, 3, 0.02)
-        joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
-        with RemotePeerGroup([joining_peer]):
-            joining_peer.receive(START_S)
-            for starter in starters:
-                starter.send(paced_rounds, 40, 0.02)
-            joining_peer.call(join_running_swarm)
-            averaged = [each for each in joining_peer.call(paced_rounds, 40, 0.02) if each.outcome == "averaged"]
-            # The reducer of the only part ends its round before its answer is sent, which the next round then counts.
-            of_a_round = min(each.bytes_sent for each in before[0] if each.bytes_sent)
-            assert statistics.fmean(each.bytes_sent for each in averaged) < 1.2 * of_a_round
-            starters._receive_all()
-
-
 async def forget_all(dht: DHT, node: DHTNode) -> None:
     for node_id in list(node.protocol.routing_table.uid_to_peer_id):
         del node.protocol.routing_table[node_id]
@@ -202,13 +182,7 @@ def test_peers_of_different_speeds_average_with_interval_in_seconds() -> None:
 
 @pytest.mark.parametrize(
     "setting",
-    [
-        "gossip.compression=int8",
-        *(
-            pytest.param(setting, marks=pytest.mark.slow)
-            for setting in ("gossip.compression=fp16", "gossip.schedule=hivemind")
-        ),
-    ],
+    ["gossip.compression=8bit", pytest.param("gossip.schedule=hivemind", marks=pytest.mark.slow)],
 )
 def test_averaging_converges_and_preserves_mean_across_schedules_and_compression(setting: str) -> None:
     options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.overlap=false", setting)
@@ -227,11 +201,11 @@ def test_averaging_converges_and_preserves_mean_across_schedules_and_compression
 @pytest.mark.parametrize(
     ("num_peers", "others"),
     [
-        (4, ("gossip.group_size=2", "gossip.alpha=0.5", "gossip.compression=fp16")),  # two stages
+        (4, ("gossip.group_size=2", "gossip.alpha=0.5", "gossip.compression=8bit")),  # two stages
         *(
             pytest.param(num_peers, others, marks=pytest.mark.slow)
             for num_peers, others in (
-                (4, ("gossip.group_size=16", "gossip.alpha=0.5", "gossip.compression=fp16")),  # one group, one stage
+                (4, ("gossip.group_size=16", "gossip.alpha=0.5", "gossip.compression=8bit")),  # one group, one stage
                 (3, ("gossip.group_size=2", "gossip.alpha=0.5")),  # no grid
                 (4, ("gossip.group_size=2", "gossip.weight_by_samples=true", "gossip.outer=nesterov")),
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Iterator
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
+from ray_gossip import config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing import average_round, squared_spread
 from ray_gossip.mixing.schedule import groups_for_round
@@ -85,6 +87,22 @@ def test_real_rounds_match_simulation_preserve_mean_and_never_increase_spread(sw
         spread = squared_spread(values)
         sketches = np.array([report.sketch_after for report in reports])
         assert squared_spread(sketches) == pytest.approx(spread, rel=0.5, abs=1e-6)
+
+
+@pytest.mark.parametrize("schedule", ["ring", pytest.param("local", marks=pytest.mark.slow)])
+def test_ring_and_local_groups_send_four_bits_by_default(schedule: str) -> None:
+    size = 2**16
+    words = [f"gossip.schedule={schedule}", "gossip.group_size=2", "gossip.cross_every=2", "gossip.matchmaking_s=30"]
+    with start_swarm(config.load(overrides=["swarm.num_peers=4", "gossip.delay=0", *words]), size) as peers:
+        peers.call_with_per_peer_argument(GossipPeer.set_values, [torch.full((size,), 1.0 + each) for each in range(4)])
+        reports = [report for _ in range(16) for report in peers.call_all(GossipPeer.run_round)]
+        values = torch.stack(peers.call_all(GossipPeer.get_values))
+
+    assert {report.outcome for report in reports} == {"averaged"}
+    assert len({report.group for report in reports}) == 4
+    assert statistics.mode(report.bits for report in reports) == 4  # a busy machine may choose two for a round
+    assert statistics.median(report.bytes_sent for report in reports) < size * 5 / 8
+    torch.testing.assert_close(values, torch.full_like(values, 2.5), atol=0.1, rtol=0)
 
 
 @pytest.mark.slow

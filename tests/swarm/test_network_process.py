@@ -203,12 +203,12 @@ def until_averaged(peer: GossipPeer, count: int) -> None:
         count -= peer.run_round().outcome == "averaged"
 
 
-@pytest.mark.parametrize(("words", "atol"), [("gossip.outer=nesterov", 1e-6), ("gossip.compression=int8", 0.03)])
+@pytest.mark.parametrize(("words", "atol"), [("gossip.outer=nesterov", 1e-6), ("gossip.compression=8bit", 0.03)])
 def test_restarted_network_process_keeps_compression_reference_and_outer_momentum(words: str, atol: float) -> None:
     """Two swarms start alike and average four times, so they must end alike.
 
     The peers' last bits differ.
-    int8 adds rounding noise, and would not be used with a peer that has another reference.
+    Eight bits add rounding noise.
     """
     ends = []
     for is_disturbed in (False, True):

@@ -192,7 +192,7 @@ def join_and_get_gain(peer):
 
 
 def test_peer_that_joins_or_resumes_gets_the_gains():
-    settings = blocking(2, "gossip.compression=int8")
+    settings = blocking(2, "gossip.compression=8bit")
     with start_swarm(settings, SIZE, build=AdamPeer) as peers:
         for _ in range(12):
             peers.call_all(AdamPeer.train, 1)

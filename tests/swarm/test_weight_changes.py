@@ -95,7 +95,7 @@ def rewind(loop, step_s):
 
 
 @pytest.mark.parametrize(
-    "gossip", [{}, {"compression": "2bit"}, {"steps": 2, "compression": "int8", "outer": "nesterov"}], ids=str
+    "gossip", [{}, {"compression": "2bit"}, {"steps": 2, "compression": "8bit", "outer": "nesterov"}], ids=str
 )
 def test_nothing_of_discarded_change_returns_after_rewind_at_different_times(gossip, tmp_path):
     gossip = gossip | {"equal_steps": False}  # these loops end by the clock

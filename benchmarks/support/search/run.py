@@ -36,6 +36,7 @@ from .scenarios import MAX_PEERS, Event, Scenario
 SLOT_S, NUM_SLOTS = 4.0, 32  # the last slot has all the remaining time
 MAX_RUN_S = 1500.0
 _WAVE_S = 15.0  # between two losses
+_PEERS_PER_NODE = 3  # most swarms then have unequal nodes, and small ones have nodes above their group size
 _CELL = 8  # rows and columns, so that rounding errors cancel
 _DIVERGENCE = 1e4  # the size of the steps before a rewind, so that even their rounding errors show
 _JITTER = 0.02  # of a step's duration
@@ -137,7 +138,7 @@ class Run:
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
-        self.swarm = Swarm()
+        self.swarm = Swarm(peers_per_node=_PEERS_PER_NODE) if scenario.groups == "local" else Swarm()
         self.peers: list[Peer] = []
         self.disturbances: list[Disturbance] = []
         self.samples = Counter[int]()

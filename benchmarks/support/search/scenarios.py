@@ -20,7 +20,7 @@ GPU_STEP_S, HOST_REPLAY_S = 0.01, 0.04  # a CPU needs about so long for a mean o
 SETTINGS: dict[str, tuple[Any, ...]] = {
     "mode": ("weights", "weights", "gradients"),
     "peers": (2, 2, 3, 3, 3, 4, 4, 5, 6, 8, 12),
-    "groups": ("one", "one", "grid", "listed", "changing"),
+    "groups": ("one", "one", "grid", "listed", "changing", "ring", "local"),
     "alpha": (1.0, 1.0, 0.5),
     "minimum": ("default", "default", "set"),
     "message": ("auto", "auto", "auto", "float32", "8bit", "4bit", "2bit", "fragments", "low rank"),
@@ -119,6 +119,8 @@ class Scenario(NamedTuple):
             "grid": {"group_size": self.group_size},
             "listed": {"groups": _ring_of_pairs(self.peers)},
             "changing": {"group_size": self.group_size, "schedule": "random"},
+            "ring": {"group_size": self.group_size, "schedule": "ring"},
+            "local": {"group_size": self.group_size, "schedule": "local"},
         }
         gossip = {"average": self.mode, "alpha": self.alpha} | paces[self.pace] | groups[self.groups]
         gossip |= messages.get(self.message, {"compression": self.message})

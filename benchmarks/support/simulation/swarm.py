@@ -33,6 +33,7 @@ import traceback
 from collections.abc import AsyncGenerator, Callable, Iterable
 from typing import Any, NamedTuple, NoReturn
 
+from ray_gossip.loop import join_swarm
 from ray_gossip.swarm.link import network_client
 from ray_gossip.swarm.link.ipc import MessageSocket
 from ray_gossip.swarm.network.dht import configure_hivemind_logs
@@ -64,11 +65,15 @@ class Line(NamedTuple):
 class Swarm:
     """All machines of a simulation. Make one in a function that `runner.py` runs.
 
+    Args:
+        peers_per_node: so many consecutive machines count as one node for `gossip.schedule=local`.
+
     Attributes:
         lines: what the machines have printed, in order. It also goes to standard output.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, peers_per_node: int = sys.maxsize) -> None:
+        self._peers_per_node = peers_per_node
         self.network = Network()
         self.directory = Directory()
         self.machines: list[Machine] = []
@@ -125,8 +130,12 @@ class Swarm:
             self.directory.on_call(type(request).__name__)
             return _CALL_DONOR(channel, request)
 
+        def name_node() -> str:
+            return f"node {SCHEDULER.running.process.owner.number // self._peers_per_node}"
+
         replacements: dict[Any, dict[str, object]] = {
             DonorChannel: {"call": call_donor},
+            join_swarm: {"machine_id": name_node},
             network_client: {"start_network_process": _NetworkProcess},
             socket: {"create_connection": network.create_connection, "create_server": network.TcpListener},
             asyncio: {"open_connection": network.open_connection},

@@ -168,7 +168,7 @@ def _prepare_round(
     model: torch.nn.Module, bits: int, *, num_fragments: int = 1, rank: int = 0, is_fused: bool = True
 ) -> Callable[[], None]:
     """Returns a function that encodes and applies a round, and waits for the device."""
-    compression = {32: "none", 16: "fp16"}.get(bits, f"{bits}bit")
+    compression = "none" if bits == 32 else f"{bits}bit"
     options = {"compression": compression, "fragments": num_fragments, "low_rank": rank or False}
     gossip = GossipConfig.model_validate(options)
     state = LoopState(model, averaged := ModelState(model))
@@ -176,7 +176,7 @@ def _prepare_round(
     link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial)
     layout = BlockLayout.from_shape(StateShape.from_model_state(averaged), num_fragments)
     codec = FusedCodec(gossip, layout) if is_fused else Codec(gossip, layout)
-    codec.start(memory.snapshot, num_axes=int(gossip.has_moving_references), is_shared=True)
+    codec.start(memory.snapshot, num_axes=int(gossip.is_quantized), is_shared=True)
     codec.move_to(link)
 
     def run_round() -> None:

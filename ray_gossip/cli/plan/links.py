@@ -34,7 +34,7 @@ def link_loads(
     num_peers = min(num_peers, max(_MAX_PEERS, 4 * peers_per_node))
     nodes = [peer // peers_per_node for peer in range(num_peers)]
     if schedule == "local":
-        num_rounds = min(cross_every, _MAX_ROUNDS)
+        num_rounds = min(cross_every * num_lasting_groups("ring", num_peers, group_size), _MAX_ROUNDS)
     else:
         num_rounds = num_lasting_groups(schedule, num_peers, group_size) or _NUM_ROUNDS
 

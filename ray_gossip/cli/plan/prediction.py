@@ -230,7 +230,7 @@ def _simulate_rounds(
 ) -> _Round:
     """Returns the round on which the planner of a real peer settles, if each takes its predicted time."""
     from ray_gossip.swarm.codec.layouts import LAYOUTS  # loads torch
-    from ray_gossip.swarm.codec.planning import COMMON, RoundConditions, RoundPlanner
+    from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
     from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes
     from ray_gossip.swarm.codec.reference import Reference
     from ray_gossip.swarm.codec.round_result import RoundResult
@@ -242,8 +242,7 @@ def _simulate_rounds(
     without_exact = gossip.model_copy(update={"exact_every": 0})
     planner = RoundPlanner(without_exact, layout, LAYOUTS)
     planner.num_axes = count_references(gossip, conditions.num_peers)
-    axes = [COMMON] if planner.needs_common_reference else range(planner.num_axes)
-    planner.references = {axis: Reference(0) for axis in axes}
+    planner.references = {axis: Reference(0) for axis in range(planner.num_axes)}
     loads = _link_loads(gossip, conditions)
     rounds, num_groups = [], max(1, planner.num_axes)
     allows_low_rank = conditions.num_shards == 1 and compression is None

@@ -304,7 +304,7 @@ def _compression_warning_lines(gossip: GossipConfig, yours: Prediction, conditio
             if gossip.schedule == "grid"
             else "set gossip.schedule=grid"
         )
-        yield f"groups that change in every round cannot send fewer than {yours.bits} bits, only fragments: {fix}"
+        yield f"groups that change in every round send float32, and so only fragments: {fix}"
     elif not gossip.has_fixed_bits and yours.fragment_share < 1:
         sent = format_compression(yours.bits, yours.fragment_share, yours.low_rank)
         yield (

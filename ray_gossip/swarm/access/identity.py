@@ -19,7 +19,7 @@ from ray_gossip.system.addresses import PortReserver, any_port_multiaddr, interf
 class SwarmSettings:
     """The run of a swarm, and the settings that all its peers must share."""
 
-    protocol: ClassVar = 16  # version of the messages between peers; other versions cannot read these settings
+    protocol: ClassVar = 17  # version of the messages between peers; other versions cannot read these settings
     run_id: str
     num_peers: int  # started by the driver, with indices 0..num_peers-1; 1 if each peer was started separately
     has_driver: bool  # if so, the driver's peers forward the records of external peers

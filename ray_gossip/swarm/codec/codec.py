@@ -28,7 +28,7 @@ from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.layouts import LAYOUTS
 from ray_gossip.swarm.codec.layouts.stripes import MASK
 from ray_gossip.swarm.codec.message_layout import SentMessage
-from ray_gossip.swarm.codec.planning import COMMON, RoundPlanner
+from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.quantization import (
     BlockLayout,
     Message,
@@ -44,8 +44,8 @@ _OUTER_NAMES = ("anchor", "velocity")
 class Codec:
     """Encodes the state for a round, and applies the result. Neither waits for the device.
 
-    Its *averaging state* is what checkpoints and joining peers get: outer momentum and the common reference. Each rank
-    of a sharded peer has its own codec. They get the same calls, and work on different rows of the same messages.
+    Its *averaging state* is what checkpoints and joining peers get: the outer momentum. Each rank of a sharded peer
+    has its own codec. They get the same calls, and work on different rows of the same messages.
     """
 
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
@@ -97,7 +97,7 @@ class Codec:
         if self._gossip.outer != "none" and not self._outer:
             self._outer = [self.rows.to_blocks(parameters), self.rows.new_blocks()]
         compute_id = functools.cache(lambda: compute_reference_id(parameters))
-        for axis in [*[COMMON] * planner.needs_common_reference, *range(num_axes if is_shared else 0)]:
+        for axis in range(num_axes if is_shared else 0):
             if axis not in planner.references:
                 planner.references[axis] = Reference(compute_id(), self.rows.to_blocks(parameters))
 
@@ -107,10 +107,7 @@ class Codec:
 
     def saved_arrays(self) -> dict[str, Tensor]:
         """Returns the arrays of the averaging state by name, in blocks."""
-        arrays = dict(zip(_OUTER_NAMES, self._outer, strict=False))
-        if (common := self.planner.references.get(COMMON)) is not None and common.values is not None:
-            arrays["reference"] = common.values
-        return arrays
+        return dict(zip(_OUTER_NAMES, self._outer, strict=False))
 
     def averaging_state(self) -> dict[str, list[Tensor]]:
         """Returns the same arrays as views that form vectors [shard.size]."""
@@ -130,16 +127,11 @@ class Codec:
 
     def load_averaging_state(self, saved: Mapping[str, Tensor]) -> None:
         """Continues from the saved vectors that fit the config. Call `start` before the next round."""
-        # The references of lasting groups may be far from the new model, after it has diverged.
-        common = self.planner.references.get(COMMON)
-        self.planner.references = {} if common is None else {COMMON: common}
+        self.reset()  # the references may be far from the new model, after it has diverged
 
         arrays = {name: each for name, each in saved.items() if each.shape == (self.layout.num_parameters,)}
-        self._outer = []
         if self._gossip.outer != "none" and arrays.keys() >= {*_OUTER_NAMES}:
             self._outer = [self.rows.to_blocks(arrays[name]) for name in _OUTER_NAMES]
-        if self._gossip.is_compressed and "reference" in arrays:
-            self.set_reference(COMMON, Reference(compute_reference_id(arrays["reference"])), arrays["reference"])
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
         """Writes the message for `planner.plan` to `out`, uint8, which must stay unchanged until `end_round`.

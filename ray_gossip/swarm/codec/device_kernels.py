@@ -78,7 +78,6 @@ class DeviceKernels:
             self.layout.num_stripes,
             *self._locate_fragment(self.sent, own),
             *self._locate_fragment(self.answer, agreed),
-            int(agreed.is_relative),
             float(alpha),
         )
 

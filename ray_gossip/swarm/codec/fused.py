@@ -133,7 +133,7 @@ class FusedCodec(Codec):
         assert self._sent is not None
         assert result.plan is not None
         layout, own, agreed = self.layout, self.planner.plan.format, result.plan.format
-        if (kernels := self._usable_kernels(state, agreed)) is None or agreed.kind == "exact" or agreed.is_relative:
+        if (kernels := self._usable_kernels(state, agreed)) is None or agreed.kind == "exact":
             return False
 
         alpha = result.alpha(self._gossip)

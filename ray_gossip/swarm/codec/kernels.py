@@ -279,16 +279,13 @@ def average_floats(table: Address, count: Int, out: Address, length: Int, itemsi
             store(out + index * width, mean if width == 4 else _to_bfloat16(mean))
 
 
-def sketch_change(
-    sent: Address, answer: Address, is_relative: Int, sample: Address, num_sampled: Int, out: Address
-) -> Value:
+def sketch_change(sent: Address, answer: Address, sample: Address, num_sampled: Int, out: Address) -> Value:
     """Writes a sketch of the difference between two fragments, and returns the norm of that difference."""
     own, received, sketch = _Fragment(sent), _Fragment(answer), _Sketch(sample, out)
     for position in loop(0, num_sampled):
         block = position * sketch.stride
         with when(received.locate(block) > 0):
-            mean = received.read(block)
-            sketch.add(position, ir.where(is_relative > 0, mean, mean - own.read(block)))
+            sketch.add(position, received.read(block) - own.read(block))
     return sketch.norm()
 
 

@@ -19,6 +19,7 @@ from ray_gossip.mixing.bit_budget import (
     BitBudget,
     min_bits,
 )
+from ray_gossip.mixing.schedule import NO_AXIS, axis_of_round, count_meetings
 from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout
 from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
@@ -34,7 +35,6 @@ from ray_gossip.swarm.protocol.round_plan import (
 if TYPE_CHECKING:
     from ray_gossip.swarm.codec.quantization import BlockLayout
 
-COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
 _MIN_BYTES = 4096  # sending less saves no time
 _NOBODY_THERE = {Code.NO_OTHERS, Code.SCHEDULED_ALONE, Code.CUT_OFF, Code.NO_GROUP, Code.UNREACHABLE, Code.IS_DONE}
 
@@ -48,10 +48,6 @@ class RoundConditions(NamedTuple):
     interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
     needs_stripes: bool = False  # this peer cannot compute other layouts
-
-
-def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
-    return round // gossip.fragments % num_axes if num_axes else COMMON
 
 
 def _count_free_bits(model: BlockLayout) -> float:
@@ -79,7 +75,7 @@ class RoundPlanner:
 
     Attributes:
         num_axes: the number of lasting groups in which this peer meets in turn. 0: its groups keep changing.
-        references: by the axis of the grid, or COMMON.
+        references: by axis.
         round, plan, reference: of the round in flight.
     """
 
@@ -95,15 +91,11 @@ class RoundPlanner:
         self._group_paces: dict[int, PacePlan] = {}  # by axis: what its group has agreed on for its next round
         self._group_layouts = defaultdict[int, int](lambda: self._choose_layout(None))  # the same
         self._lone_axes = set[int]()  # along which the latest round has found no live groupmate
-        self._axis = COMMON
+        self._axis = NO_AXIS
         self.num_axes = self.round = 0
         self.references: dict[int, Reference] = {}
         self.plan = RoundPlan(model.whole_format(32, "weights"))
         self.reference: Reference | None = None
-
-    @property
-    def needs_common_reference(self) -> bool:
-        return self._gossip.needs_common_reference(self.num_axes)
 
     @property
     def is_building_reference(self) -> bool:
@@ -132,9 +124,9 @@ class RoundPlanner:
 
         The slowest counts, because it makes this peer late for its other groups.
         """
-        fewest = min_bits(is_lasting=self.num_axes > 0, has_reference=True)
+        fewest = min_bits(is_lasting=self.num_axes > 0)
         bits = None if self._gossip.has_fixed_bits else max(waiting_bits, fewest, _count_free_bits(self._model))
-        axes = [axis for axis in range(self.num_axes) if axis not in self._lone_axes] or [COMMON]
+        axes = [axis for axis in range(self.num_axes) if axis not in self._lone_axes] or [NO_AXIS]
         return max(self._budgets[axis].predict_s(bits) for axis in axes)
 
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
@@ -152,8 +144,8 @@ class RoundPlanner:
 
     def _plan_round(self, round: int, conditions: RoundConditions, reference: Reference | None) -> RoundPlan:
         gossip, model, axis = self._gossip, self._model, self._axis
-        kind: RoundKind = "lasting" if self.num_axes else "weights" if reference is None else "common"
-        own_turn = round // max(1, self.num_axes)
+        kind: RoundKind = "lasting" if self.num_axes else "weights"
+        own_turn = count_meetings(gossip, round, self.num_axes)
         num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take a fragment's turns
         turn = round - num_exact if gossip.fragments > 1 else own_turn
 
@@ -181,12 +173,10 @@ class RoundPlanner:
     def _choose_budget(self, turn: int, conditions: RoundConditions) -> tuple[float, int, float]:
         """Returns the bits to send for each parameter, the fewest bits of a value, and `PacePlan.bit_budget`."""
         gossip, axis, own = self._gossip, self._axis, self._budgets[self._axis]
-        is_ready = self.complete_reference(axis) is not None
-        fewest = min_bits(is_lasting=self.num_axes > 0, has_reference=self.num_axes > 0 or is_ready)
-        fixed = gossip.bits / gossip.fragments
-        if not gossip.is_quantized:
-            return fixed, gossip.bits if is_ready else 32, fixed
+        is_ready = not self.num_axes or self.complete_reference(axis) is not None  # no reference is being built
+        fewest = min_bits(is_lasting=self.num_axes > 0)
         if gossip.has_fixed_bits:
+            fixed = gossip.bits / gossip.fragments
             return fixed, max(fewest, gossip.bits) if is_ready else 32, fixed
 
         free = _count_free_bits(self._model)
@@ -216,7 +206,7 @@ class RoundPlanner:
 
     def end_round(self, result: RoundResult) -> Reference | None:
         """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
-        if result.num_axes is not None and self._gossip.has_moving_references:
+        if result.num_axes is not None and self._gossip.is_quantized:
             self.num_axes = result.num_axes
         axis, agreed, moved = axis_of_round(self._gossip, result.round, self.num_axes), result.plan, None
         self._lone_axes.discard(axis)
@@ -226,15 +216,12 @@ class RoundPlanner:
         if agreed is not None:
             if not self._gossip.is_exact_round(result.round):
                 self._record_budget(axis, agreed, result)
-            # A member that has not heard yet that the groups change must not cost the others their common reference.
-            if result.needs_new_reference and agreed.is_lasting == (axis != COMMON):
+            if agreed.is_lasting and result.needs_new_reference:
                 self.references.pop(axis, None)
-            elif result.outcome == "averaged" and agreed.is_lasting:
+            elif agreed.is_lasting and result.outcome == "averaged":
                 self.references.pop(self._axis, None)  # of another axis, if the grid has changed
-                if axis != COMMON:
+                if axis != NO_AXIS:
                     moved = self.references[axis] = self._advance_reference(agreed, result.round)
-            elif result.outcome == "averaged" and agreed.reference_id != NO_REFERENCE and self.needs_common_reference:
-                moved = self.references[COMMON] = Reference(agreed.reference_id)
         self.references = {axis: each for axis, each in self.references.items() if axis < self.num_axes}
         self.reference = None
         return moved

@@ -168,11 +168,6 @@ def add_residual(gradients: Tensor, residual: Tensor, bits: int) -> None:
     gradients.add_(residual.where((errors < limits).logical_and_(is_usual), 0))
 
 
-def decode_change(answer: Tensor, agreed: MessageFormat, sent: Tensor, sent_bits: int) -> Tensor:
-    """Returns the group's mean minus what this peer has sent. A relative answer is that difference already."""
-    return answer if agreed.is_relative else answer - dequantize(sent, sent_bits)
-
-
 def compute_reference_id(*parts: Tensor) -> int:
     """Returns a number that is equal for equal bits of a float32 vector in host memory, however it is cut."""
     return functools.reduce(lambda before, part: zlib.crc32(part.numpy().data, before), parts, 0)

@@ -12,17 +12,16 @@ _EXTRA_BITS = 1.5  # for each parameter: the scales, the second moments and the 
 def count_references(gossip: GossipConfig, num_peers: int) -> int:
     """Returns how many references a peer keeps that move with each round: one for each lasting group."""
     if gossip.averages_gradients:  # the residual takes the place of a reference
-        return int(gossip.is_compressed)
-    if not gossip.has_moving_references:
+        return int(gossip.is_quantized)
+    if not gossip.is_quantized:
         return 0
     num_slots = padded_grid_size(num_peers, gossip.group_size) if gossip.schedule == "grid" else num_peers
-    return num_lasting_groups(gossip.resolved_schedule, num_slots, gossip.group_size)
+    return num_lasting_groups(gossip.resolved_schedule, num_slots, gossip.group_size, cross_every=gossip.cross_every)
 
 
 def codec_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int) -> int:
     """Returns the most that a `Codec` keeps for a state of this size in float32."""
     num_references = count_references(gossip, num_peers)
-    num_references += gossip.needs_common_reference(num_references)
     return int((num_references + 3 * (gossip.outer != "none")) * state_bytes)
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.swarm.codec.kernel_cache import CACHE
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, BlockSketch, decode_change, dequantize
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, BlockSketch, dequantize
 from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
@@ -48,7 +48,7 @@ class ChangeMeter:
         own = layout.pack_fragment(layout.message(sent, format), format)
         received = layout.pack_fragment(layout.message(answer, agreed), agreed)
         sample, out = sketch.pack(sketch.stride), self._sums_address
-        norm = kernels.sketch_change(own, received, agreed.is_relative, sample, sketch.num_sampled, out)
+        norm = kernels.sketch_change(own, received, sample, sketch.num_sampled, out)
         return RoundChange(norm, self._sums.astype(np.float64) if format.is_sampled else None)
 
     def _measure_coefficients(
@@ -58,7 +58,7 @@ class ChangeMeter:
         received, own = self._layout.message(answer, agreed).blocks, self._layout.message(sent, format).blocks
         stride = 1 + len(received) // _BLOCKS_FOR_NORM
         mean = dequantize(received[::stride], agreed.bits)
-        change = decode_change(mean, agreed, own[::stride, : agreed.num_stripes], format.bits)
+        change = mean - dequantize(own[::stride, : agreed.num_stripes], format.bits)
         return RoundChange(float(torch.linalg.vector_norm(change)) * (len(received) / len(change)) ** 0.5)
 
     def _measure_with_torch(
@@ -75,6 +75,6 @@ class ChangeMeter:
         change = np.zeros((num_sampled, BLOCK), np.float32)
         if is_sent.any():
             mean = dequantize(sample(answer, agreed), agreed.bits)
-            change[is_sent] = decode_change(mean, agreed, sample(sent, format), format.bits).numpy()
+            change[is_sent] = (mean - dequantize(sample(sent, format), format.bits)).numpy()
         norm, sums = sketch(torch.from_numpy(change))
         return RoundChange(float(norm), sums.numpy().astype(np.float64) if format.is_sampled else None)

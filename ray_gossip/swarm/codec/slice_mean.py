@@ -1,8 +1,8 @@
 """The arithmetic of a slice's owner: it decodes the members' parts, averages them, and encodes the answer.
 
-A lasting group gets `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. In any
-other group, member i gets `round(mean(q) - q_i)`. Either way, the error is relative to the change that the answer
-causes. Only stripes keep their meaning between rounds, so other means are rounded at random.
+Quantized parts get `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. So the
+error is relative to the change that the answer causes. Only stripes keep their meaning between rounds, so other means
+are rounded at random.
 """
 
 from __future__ import annotations
@@ -40,27 +40,25 @@ class MeanTask(NamedTuple):
     weights: Sequence[float] = ()  # of the parts
     part_bits: Sequence[int] = ()
     bits: int = 32  # of the answer
-    is_relative: bool = False  # see `RoundPlan`
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
     residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
     has_gradients: bool = False  # see `quantize_gradients` and `add_residual`
     seed: tuple[int, ...] = ()  # if given, the mean is rounded at random
 
 
-def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]) -> Sequence[int]:
-    """Writes the answers, and returns the parts that are far from the others. Several threads may call it at once.
+def average(task: MeanTask, parts: Sequence[memoryview], answer: NDArray[np.uint8]) -> Sequence[int]:
+    """Writes the answer, and returns the parts that are far from the others. Several threads may call it at once.
 
     A plain mean is not finite if any part is not.
 
     Args:
         parts: the members' bytes, with any content. They may be read-only and unaligned.
-        answers: contiguous [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16. One
-            for each part if the task `is_relative`, and otherwise one for all.
+        answer: contiguous [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16.
     """
     kernels = CACHE.get()
-    if kernels is None or task.robust != "none" or task.is_relative or task.seed:
-        return _average_with_torch(task, parts, answers)
-    _average_fused(kernels, task, parts, answers[0])
+    if kernels is None or task.robust != "none" or task.seed:
+        return _average_with_torch(task, parts, answer)
+    _average_fused(kernels, task, parts, answer)
     return ()
 
 
@@ -86,10 +84,8 @@ def _average_fused(kernels: Kernels, task: MeanTask, parts: Sequence[memoryview]
     kernels.average_blocks(table, count, sum(task.weights), fragment, length, residual, task.has_gradients)
 
 
-def _average_with_torch(
-    task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]
-) -> Sequence[int]:
-    *shape, width = answers[0].shape
+def _average_with_torch(task: MeanTask, parts: Sequence[memoryview], answer: NDArray[np.uint8]) -> Sequence[int]:
+    *shape, width = answer.shape
     widths = [*map(block_bytes, task.part_bits)] if shape[1:] else [width] * len(parts)
     arrays = [np.frombuffer(part, np.uint8).reshape(*shape, each) for part, each in zip(parts, widths, strict=True)]
     length, row_size = shape[0], len(parts) * (BLOCK * shape[1] if shape[1:] else 1)
@@ -107,14 +103,12 @@ def _average_with_torch(
         else:
             mean, outliers = robust_mean(task.robust, values.flatten(1))
             mean = mean.view(values.shape[1:])
-        targets = [torch.from_numpy(each[rows]) for each in answers]
-        if task.is_relative:
-            _answer_each_member(mean, values, task, targets)
-        elif task.seed:
-            quantize_without_bias(mean, np.random.default_rng([*task.seed, begin]), out=targets[0])
+        target = torch.from_numpy(answer[rows])
+        if task.seed:
+            quantize_without_bias(mean, np.random.default_rng([*task.seed, begin]), out=target)
         else:
             residual = None if task.residual is None else torch.from_numpy(task.residual[rows])
-            _answer_all_members(mean, task, targets[0], residual)
+            _encode_mean(mean, task, target, residual)
     return outliers
 
 
@@ -140,7 +134,7 @@ def _weighted_mean(values: Tensor, task: MeanTask, dtype: torch.dtype) -> Tensor
     return total.div_(sum(task.weights)).float()
 
 
-def _answer_all_members(mean: Tensor, task: MeanTask, answer: Tensor, residual: Tensor | None) -> None:
+def _encode_mean(mean: Tensor, task: MeanTask, answer: Tensor, residual: Tensor | None) -> None:
     if answer.shape[1:] == (2,):
         answer.view(torch.bfloat16).copy_(mean)
         return
@@ -158,13 +152,3 @@ def _answer_all_members(mean: Tensor, task: MeanTask, answer: Tensor, residual: 
     rounded = decode(answer, task.bits)
     for stripes, positions in task.stripe_ranges:
         torch.sub(mean[:, positions], rounded[:, positions], out=residual[:, stripes])
-
-
-def _answer_each_member(mean: Tensor, values: Tensor, task: MeanTask, answers: Sequence[Tensor]) -> None:
-    """Passes each rounding error on to the next member, or a change that only one member has would be lost."""
-    carry = torch.zeros_like(mean)
-    for part, weight, answer in zip(values, task.weights, answers, strict=True):
-        change = torch.sub(mean, part).add_(carry, alpha=1 / (weight or 1))
-        quantize(change, task.bits, out=answer)
-        if task.robust == "none":  # the error of an outlier's answer is as large as that outlier
-            carry = change.sub_(dequantize(answer, task.bits)).mul_(weight)

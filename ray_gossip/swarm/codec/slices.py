@@ -20,14 +20,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.swarm.codec.layouts.stripes import GOLDEN_RATIO
-from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
     BlockLayout,
     Message,
     block_bytes,
-    compute_reference_id,
     has_finite_values,
 )
 from ray_gossip.swarm.codec.slice_mean import MeanTask, average
@@ -183,29 +182,21 @@ class Slices:
             return None
         return _split_into(mean, [len(each.answer_bytes) for each in self.chunks[owner][index]])
 
-    def average(self, index: int, parts: Mapping[str, Pieces], weights: Mapping[str, float]) -> dict[str, Pieces]:
-        """Averages a chunk with the other members' parts, and returns each member's answer."""
+    def average(self, index: int, parts: Mapping[str, Pieces], weights: Mapping[str, float]) -> Pieces:
+        """Averages a chunk with the other members' parts, and returns its mean."""
         own, pieces = self._own, self.chunks[self._own][index]
         if self.behind:
             weights = {**weights, **dict.fromkeys(self.behind, 0.0)}
         members = sorted(self.part_bits, key=weights.__getitem__)  # equal weights keep the order of `Group.plans`
         ranked, bits = [weights[each] for each in members], [self.part_bits[each] for each in members]
-        relative: dict[str, NDArray[np.uint8]] = {}  # by member, for the only quantized piece of a chunk
         for position, piece in enumerate(pieces):
             values = [self._sent_bytes(piece) if each == own else parts[each][position] for each in members]
             task = MeanTask(self._robust, ranked, bits, *(self.tasks[piece.rows.start][3:] if piece.num_blocks else ()))
-            if task.is_relative:
-                relative = {each: piece.answer if each == own else np.empty_like(piece.answer) for each in members}
-            outliers = average(task, values, [*relative.values()] if task.is_relative else [piece.answer])
+            outliers = average(task, values, piece.answer)
             self._outliers.extend(map(members.__getitem__, outliers))
             if not self.is_small and not has_finite_values(piece.answer):
                 self._are_chunks_finite = False
-        if not relative:
-            return dict.fromkeys(self.chunks, tuple([each.answer_bytes for each in pieces]))
-        return {
-            member: [answer.data.cast("B") if each.num_blocks else each.answer_bytes for each in pieces]
-            for member, answer in relative.items()
-        }
+        return [each.answer_bytes for each in pieces]
 
     def store_mean(self, owner: str, index: int, mean: Pieces) -> None:
         """Copies a result of `split_mean` into the answer."""
@@ -329,15 +320,6 @@ class MessageSlicer:
     def drop_residuals(self) -> None:
         self._residuals.clear()
 
-    def name_common_reference(self, agreed: RoundPlan) -> RoundPlan:
-        """Makes the swarm's mean the common reference, if the answer holds all weights and not differences."""
-        layout, format = self._layout, agreed.format
-        if format.kind not in ("weights", "exact") or format.num_stripes < layout.num_stripes:
-            return agreed
-        mean = layout.message(self.answer, format).blocks.view(-1).view(torch.float32)
-        parts = [mean[each] for each in layout.tensors.runs(0, layout.num_parameters)]
-        return agreed._replace(reference_id=compute_reference_id(*parts))
-
     def _find_residual(self, axis: int, rows: slice, num_senders: int) -> _Residual:
         if (residual := self._residuals.get(axis)) is None:
             shape = rows.stop - rows.start, self._layout.num_stripes, BLOCK
@@ -357,7 +339,6 @@ class MessageSlicer:
         return MeanTask(
             self._gossip.robust,
             bits=agreed.bits,
-            is_relative=agreed.is_relative,
             stripe_ranges=[*self._layout.stripe_ranges(agreed)],
             residual=None
             if self._residual is None

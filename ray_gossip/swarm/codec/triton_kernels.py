@@ -132,7 +132,6 @@ def apply(
     bits: tl.int32,
     first_stripe: tl.int32,
     num_stripes: tl.int32,
-    is_relative: tl.int32,
     alpha: tl.float32,
 ) -> None:
     """Moves the reference by an answer, and the state by the answer's difference from the sent message."""
@@ -152,7 +151,7 @@ def apply(
         before = tl.load(origin, has_origin, 0.0)
         own, _ = _locate_blocks(sent_blocks, sent_bits, sent_first_stripe, sent_num_stripes, all_stripes, block, exists)
         mean = _read_blocks(source, is_sent, bits)
-        change = mean - _read_blocks(own, is_sent & (is_relative == 0), sent_bits)
+        change = mean - _read_blocks(own, is_sent, sent_bits)
         tl.store(origin, before + mean, has_origin)
 
     moved = values + change * alpha

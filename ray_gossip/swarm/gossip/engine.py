@@ -181,11 +181,7 @@ class GossipEngine(PeerEngine):
             return "the model is sharded"
         if self.codec.rows.has_masks:
             return "the model has huge negative parameters, such as masks, which would drown the others"
-        # A joining peer learns the axes of a grid only in its first round.
-        if self.codec.planner.num_axes or self.gossip.resolved_schedule == "grid":
-            return ""
-        is_one_group = len(self.network.view.training) <= self.gossip.resolved_group_size
-        return "" if is_one_group else "the groups change in every round; set gossip.schedule=grid"
+        return ""
 
     def _apply_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
         """Applies the result of the round that has ended. Returns its report, unless it was overtaken.

@@ -26,7 +26,7 @@ from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.device_rounds import DeviceRounds
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.layouts import add_answer
-from ray_gossip.swarm.codec.planning import COMMON, RoundConditions
+from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, count_references, gain_memory_bytes, workspace_bytes
@@ -273,10 +273,9 @@ class StateExchange(RankExchange):
         self._apply_or_fall_back(self._take_latest_mean, axis)
 
     def _apply_or_fall_back(self, apply: Callable[..., None], *arguments: Any, may_move: bool = True) -> None:
-        common = self._codec.planner.references.get(COMMON)
         if not self._compute(lambda: apply(*arguments), may_move=may_move):
             # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
-            self._codec.planner.references = {} if common is None else {COMMON: common}
+            self._codec.planner.references = {}
 
     @property
     def _may_fall_back(self) -> bool:

@@ -9,9 +9,10 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.tensor_memory import is_finite
-from ray_gossip.swarm.codec.planning import COMMON, RoundPlanner, axis_of_round
+from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.quantization import compute_reference_id
 from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.codec.round_result import MissedRound
@@ -129,7 +130,7 @@ class ReferenceSharing:
         self._take_reference(axis_of_round(self._gossip, round, self._planner.num_axes), local_step)
 
     def _take_reference(self, axis: int, local_step: int) -> bool:
-        if axis == COMMON or (reference := self._planner.complete_reference(axis)) is None:
+        if (reference := self._planner.complete_reference(axis)) is None:
             return False
         self._exchange.take_latest_mean(axis)
         self._pacer.lag.record_taken_reference(reference.worth, local_step)

@@ -9,8 +9,9 @@ from collections.abc import Hashable, Sequence
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import RoundReport
+from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.swarm.codec.layouts import LAYOUTS
-from ray_gossip.swarm.codec.planning import RoundPlanner, axis_of_round
+from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.swarm.protocol.round_plan import RoundPlan

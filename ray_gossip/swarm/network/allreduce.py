@@ -120,7 +120,7 @@ class AllReduce:
         self._window = max(_MIN_WINDOW, _GROUP_WINDOW // len(slices.chunks))
         self._num_senders = len(slices.part_bits) - (own in slices.part_bits)  # groupmates that do not listen
         self._parts: list[list[_Chunk]] = [[] for _ in slices.chunks[own]]  # by chunk
-        self._means: list[dict[str, Pieces]] = []  # by chunk and member, until they are sent
+        self._means: list[Pieces] = []  # by chunk
         self._chunk_bytes = slices.num_bytes // sum(map(len, slices.chunks.values()))
         self._observed_failures: dict[str, Cause] = {}  # by member
         self._verdicts: dict[str, AbortMessage] = {}  # of members that gave up
@@ -330,17 +330,17 @@ class AllReduce:
             num_bytes = _MEAN_COST * len(ready) * len(self._slices.part_bits) * self._chunk_bytes
             self._means += self._poller.map(self._average, ready, num_bytes=num_bytes)
 
-    def _average(self, index: int) -> dict[str, Pieces]:
+    def _average(self, index: int) -> Pieces:
         parts, self._parts[index] = self._parts[index], []
         try:
-            means = self._slices.average(index, {part.sender: part.pieces for part in parts}, self._weights)
+            mean = self._slices.average(index, {part.sender: part.pieces for part in parts}, self._weights)
         except Exception as error:  # the others must learn that this peer cannot continue
             logger.warning("could not average a slice", exc_info=True)
             self._blame(self._own, Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS])
-            return {}
+            return []
         for part in parts:
             self._check_intact(part)
-        return means
+        return mean
 
     # ---- sending --------------------------------------------------------------------------------------------------
 
@@ -366,7 +366,7 @@ class AllReduce:
                 self._send_chunk(mate, kind, self._slices.part(mate.peer_id, mate.num_parts_sent - 1))
             elif kind == MessageKind.MEAN:
                 mate.num_means_sent += 1
-                self._send_chunk(mate, kind, self._means[mate.num_means_sent - 1].pop(mate.peer_id))
+                self._send_chunk(mate, kind, self._means[mate.num_means_sent - 1])
             else:
                 mate.awaits_release = False
                 self._send(mate, kind, b"")

@@ -15,9 +15,10 @@ from collections import Counter
 from collections.abc import Sequence
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.config.own_groups import MAX_LISTED_ROUNDS
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
-from ray_gossip.swarm.codec.planning import axis_of_round
+from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
@@ -63,9 +64,13 @@ class Listener:
 
     def can_reach(self, round: int) -> bool:
         """Returns whether this peer can listen to all rounds up to this one."""
-        if not self._may_listen:
+        if not self._may_listen or not self._reference_ids:
             return False
-        if not 0 <= round - self._next_round < len(self._reference_ids) or not self._has_room(self._usual_bits):
+
+        cycle = len(self._reference_ids)  # rounds, within which a faster peer may be the first to call
+        if self._gossip.schedule == "local":
+            cycle = max(cycle, min(self._gossip.cross_every, MAX_LISTED_ROUNDS))
+        if not 0 <= round - self._next_round < cycle or not self._has_room(self._usual_bits):
             return False
         rounds = range(self._next_round, round + 1)
         return all(

@@ -22,11 +22,11 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
-from ray_gossip.mixing import SKETCH_SIZE, Sketch
+from ray_gossip.mixing.schedule import axis_of_round
+from ray_gossip.mixing.spread import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
 from ray_gossip.swarm.codec.final_values import FinalValues
 from ray_gossip.swarm.codec.layouts import can_hold
-from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
@@ -210,11 +210,6 @@ class RoundRunner:
                 result.group, result.causes = averaged_with, (not_exact, *ended.causes, *result.causes)
                 return agreed
             result.group = tuple(sorted({*averaged_with, *result.group}))
-
-        num_peers = len(self._membership.view.training_in_round(round.number))
-        is_swarm_mean = agreed.format.kind == "exact" or len(result.group) == num_peers
-        if is_swarm_mean and not agreed.is_lasting and self._gossip.is_compressed:
-            return self._compute(self._slicer.name_common_reference, agreed)
         return agreed
 
     def _run_stage(self, round: Round, sent: Tensor, weight: float, result: RoundResult) -> RoundPlan:

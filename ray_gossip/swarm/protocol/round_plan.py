@@ -24,7 +24,6 @@ ONLY_STRIPES = 1 << STRIPES
 RoundKind = Literal[
     "weights",  # the members send their parameters in float32
     "exact",  # the same along all axes of the grid, which gives the mean of the swarm
-    "common",  # they send their differences from a reference of the whole swarm
     "lasting",  # they send their differences from the group's previous mean
     "gradients",  # they hold one model, and send their gradients
 ]
@@ -77,11 +76,6 @@ class MessageFormat(NamedTuple):
     def keeps_residual(self) -> bool:
         """Whether the same group meets again, and can then make up for the rounding of this mean."""
         return self.kind in ("lasting", "gradients")
-
-    @property
-    def is_relative(self) -> bool:
-        """Whether each member gets the mean minus its own part, because the group cannot use a rounded mean."""
-        return self.bits < 32 and not self.keeps_residual
 
 
 class PacePlan(NamedTuple):

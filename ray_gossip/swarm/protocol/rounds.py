@@ -21,9 +21,9 @@ from ray_gossip.events.causes import Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome
 from ray_gossip.mixing.own_groups import fit_own_groups
 from ray_gossip.mixing.schedule import (
+    axis_of_round,
     grid_shape,
     groups_for_round,
-    is_slow_mixing,
     num_lasting_groups,
     padded_grid_size,
 )
@@ -369,11 +369,11 @@ class Rounds:
         is_single_group = len(slots) - slots.count(None) <= gossip.group_size
         if not is_single_group:
             self._claim_slot(Slot(own_slot, self._num_claimed))
-        if not is_exact and (known := self._schedule.get(round // gossip.fragments % self._num_axes)):
+        if not is_exact and (known := self._schedule.get(axis_of_round(gossip, round, self._num_axes))):
             return known
         turns = [(gossip.schedule, round // gossip.fragments)]
         # Empty slots would make a grid inexact, cut a ring into pieces, and split a swarm that fits into one group.
-        if is_exact or is_slow_mixing(gossip.schedule) or is_single_group:
+        if is_exact or gossip.schedule in ("ring", "local") or is_single_group:
             own_slot = sum(member is not None for member in slots[:own_slot])
             slots = [member for member in slots if member is not None]
         num_cells = len(slots)
@@ -384,9 +384,9 @@ class Rounds:
         elif gossip.is_quantized and gossip.schedule == "grid" and not is_single_group:
             num_cells = padded_grid_size(self._num_claimed, gossip.group_size)
             slots = [*slots, *[None] * (num_cells - len(slots))]
-        num_axes = None if is_exact else num_lasting_groups(gossip.schedule, num_cells, gossip.group_size)
-        if num_axes:  # lasting groups repeat, so they come from the cache
-            turns = [(schedule, turn % num_axes) for schedule, turn in turns]
+        num_axes = None
+        if not is_exact:
+            num_axes = num_lasting_groups(gossip.schedule, num_cells, gossip.group_size, cross_every=gossip.cross_every)
         nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
         groups = [
             _groups_by_slot(
@@ -395,9 +395,9 @@ class Rounds:
             for schedule, turn in turns
         ]
         stages = [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
-        if num_axes:
+        if num_axes:  # lasting groups repeat, so they come from the cache
             self._num_axes = num_axes
-            self._schedule[round // gossip.fragments % num_axes] = stages, num_axes
+            self._schedule[axis_of_round(gossip, round, num_axes)] = stages, num_axes
         return stages, num_axes
 
     def _listed_group(self, listed: OwnGroups, round: int) -> tuple[list[list[Member]], int]:
@@ -408,7 +408,7 @@ class Rounds:
             for axis, groups in enumerate(fit_own_groups(listed, tuple(member.peer_index for member in members))):
                 of_members = ([members[position] for position in group] for group in groups)
                 self._schedule[axis] = [group for group in of_members if slots[own_slot] in group], len(listed)
-        return self._schedule[round // self._gossip.fragments % len(listed)]
+        return self._schedule[axis_of_round(self._gossip, round, len(listed))]
 
     def _slots_of_round(self, round: int) -> tuple[list[Member | None], int]:
         """Returns the member in each slot, and this peer's slot. They stay the same while nobody comes or goes."""
@@ -432,7 +432,7 @@ class Rounds:
     def _assign_slots(self, members: Sequence[Member]) -> tuple[list[Member | None], int]:
         """Returns the member in each slot, and the number of slots that the members claim."""
         gossip, num_initial_peers = self._gossip, self._num_initial_peers
-        keeps_grid = gossip.has_moving_references and gossip.schedule == "grid"
+        keeps_grid = gossip.is_quantized and gossip.schedule == "grid"
         if keeps_grid and (
             kept := keep_grid(members, num_initial_peers=num_initial_peers, group_size=gossip.group_size)
         ):
@@ -451,7 +451,7 @@ class Rounds:
         gossip, membership, own = self._gossip, self._membership, self._membership.own
         others = [each for each in membership.view.training if each.peer_index != own.peer_index]
         others = [each for each in others if not membership.is_unreachable(each.peer_id)]
-        if gossip.resolved_schedule != "grid" or not gossip.has_moving_references or len(others) < gossip.group_size:
+        if gossip.resolved_schedule != "grid" or not gossip.is_quantized or len(others) < gossip.group_size:
             return []
 
         slots, num_claimed = self._assign_slots(sorted([own, *others], key=member_order))

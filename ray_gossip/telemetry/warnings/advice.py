@@ -85,9 +85,11 @@ def longer_interval_advice(gossip: GossipConfig) -> str:
 
 def fewer_bytes_advice(gossip: GossipConfig) -> str:
     """Returns how to fit rounds to a slow network: by the defaults where they compress. Empty if nothing is left."""
+    if gossip.compression_obstacle:
+        return ""
     defaults = {"steps": "auto", "compression": "auto", "fragments": 1}
     if not gossip.model_copy(update={**defaults, "seconds": None}).is_quantized:
-        return "set gossip.compression=fp16" if gossip.bits == 32 else ""
+        return "set gossip.compression=8bit" if gossip.bits == 32 else ""
     changes = [f"gossip.{key}={value}" for key, value in defaults.items() if getattr(gossip, key) != value]
     return f"set {' '.join(changes)}" if changes else ""
 

@@ -142,7 +142,7 @@ def test_non_iid_data_increases_forecast_consensus_distance(schedule):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1 + 16.25 / 32), ("int8", 1 + 8.25 / 32)])
+@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("8bit", 1 + 8.25 / 32)])
 def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, capsys):
     words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
     assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
@@ -313,7 +313,7 @@ def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("compression", ["auto", "2bit", "none", "fp16", "int8"])
+@pytest.mark.parametrize("compression", ["auto", "2bit", "8bit", "none"])
 def test_costs_are_measured_for_every_width(compression):
     costs = measure_costs(GossipConfig(compression=compression), has_gpu=False)
     assert costs.source.startswith("measured here")

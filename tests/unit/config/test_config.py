@@ -302,7 +302,8 @@ def test_standalone_peer_config_can_be_reloaded(words, tmp_path):
 @pytest.mark.parametrize(
     ("override", "ending"),
     [
-        ("gossip.compression=false", "got false; write one of auto, none, 8bit, 4bit, 2bit, fp16, int8"),
+        ("gossip.compression=int8", "write one of auto, none, 8bit, 4bit, 2bit"),
+        ("gossip.compression=false", "got false; write one of auto, none, 8bit, 4bit, 2bit"),
         ("data.augment=off", "got false; write one of auto, none, standard, resized_crop"),
         ("gossip.group_size=true", "does not take true or false, got true"),
     ],
@@ -313,12 +314,18 @@ def test_boolean_for_key_with_choices_lists_them(override, ending):
     assert str(error.value).endswith(ending)
 
 
+@pytest.mark.parametrize("setting", ["gossip.robust=clip", "gossip.schedule=hivemind"])
+def test_fixed_bits_are_refused_where_rounds_only_send_float32(setting):
+    with pytest.raises(ConfigError, match=f"compression=8bit does not work with {setting}, which sends float32"):
+        load(None, [setting, "gossip.compression=8bit"])
+
+
 @pytest.mark.parametrize(
     ("overrides", "features"),
     [
         ("gossip.alpha=0.5 optimizer.name=AdamW gossip.group_size=2", []),
         ("gossip.exact_every=50 optimizer.name=AdamW", []),
-        ("gossip.compression=fp16 optimizer.name=AdamW", []),
+        ("gossip.compression=8bit optimizer.name=AdamW", []),
         ("gossip.fragments=4 gossip.compression=4bit", []),
         ("gossip.fragments=4 gossip.steps=1 gossip.compression=4bit optimizer.name=Adam", ["gossip.rescale"]),
         ("gossip.fragments=2 gossip.steps=2 gossip.compression=4bit optimizer.name=Adam", ["gossip.rescale"]),

@@ -72,8 +72,8 @@ def test_robust_groups_that_partition_swarm_are_reported(num_peers, group_size, 
     ("words", "told", "advised"),
     [
         (("swarm.num_peers=37",), "an all-reduce of all 37 peers", ("swarm.num_peers=36",)),
-        (("gossip.compression=int8", "gossip.fragments=8"), "64 times", ("gossip.exact_every=128",)),
-        (("gossip.compression=int8",), "", ()),
+        (("gossip.compression=8bit", "gossip.fragments=8"), "64 times", ("gossip.exact_every=128",)),
+        (("gossip.compression=8bit",), "", ()),
         (("gossip.exact_every=1",), "", ()),  # as is asked for
     ],
 )

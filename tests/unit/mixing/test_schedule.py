@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import Counter
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ray_gossip.config import GossipConfig
+from ray_gossip.config.own_groups import label_components
 from ray_gossip.mixing import average_round, squared_spread
-from ray_gossip.mixing.schedule import SCHEDULES, grid_shape, groups_for_round, is_slow_mixing, num_lasting_groups
+from ray_gossip.mixing.forecast import forecast
+from ray_gossip.mixing.schedule import (
+    SCHEDULES,
+    axis_of_round,
+    count_meetings,
+    grid_shape,
+    groups_for_round,
+    is_slow_mixing,
+    num_lasting_groups,
+)
 
 SWARMS = {"num_members": st.integers(1, 60), "group_size": st.integers(1, 12)}
 MOMENTS = {"round": st.integers(0, 500), "seed": st.integers(0, 2**40)}
@@ -56,7 +68,7 @@ def test_groups_match_pinned_reference_values() -> None:
     assert grid == ((0, 1, 9, 10), (2, 3, 4, 5), (6, 7, 8))
     nodes = ["a"] * 4 + ["b"] * 4
     local = groups_for_round("local", round=3, num_members=8, group_size=2, seed=7, nodes=nodes)
-    assert local == ((0, 6), (1, 5), (2, 4), (3, 7))
+    assert local == ((0, 4), (1, 5), (2, 6), (3, 7))
 
 
 def test_random_groups_change_with_round_and_seed() -> None:
@@ -174,10 +186,45 @@ def test_local_groups_stay_within_node_except_in_cross_node_rounds(
     )
     if round % 3 != 2:
         assert all(len({nodes[position] for position in group}) == 1 for group in met)
-    else:
-        for node, size in enumerate(sizes):
-            together = [sum(nodes[position] == node for position in group) for group in met]
-            assert max(together) <= math.ceil(size / len(met))
+    elif len({*sizes}) == 1 and len(sizes) <= group_size:
+        for node in range(len(sizes)):
+            for group in met:
+                assert sum(nodes[position] == node for position in group) <= math.ceil(len(group) / len(sizes))
+
+
+@given(
+    schedule=st.sampled_from(("ring", "local")),
+    sizes=st.lists(st.integers(1, 9), min_size=1, max_size=12),
+    group_size=st.integers(2, 8),
+    cross_every=st.integers(1, 5),
+)
+def test_ring_and_local_have_one_partition_for_each_axis_and_connect_all_members(
+    schedule: str, sizes: list[int], group_size: int, cross_every: int
+) -> None:
+    nodes = [node for node, size in enumerate(sizes) for _ in range(size)]
+    gossip = GossipConfig(schedule=schedule, group_size=group_size, cross_every=cross_every)
+    num_axes = num_lasting_groups(schedule, len(nodes), group_size, cross_every=cross_every)
+
+    by_axis, num_meetings = {}, Counter()
+    for round in range(4 * cross_every):
+        met = groups_for_round(
+            schedule, round=round, num_members=len(nodes), group_size=group_size, nodes=nodes, cross_every=cross_every
+        )
+        axis = axis_of_round(gossip, round, num_axes)
+        assert by_axis.setdefault(axis, met) == met
+        assert count_meetings(gossip, round, num_axes) == num_meetings[axis]
+        num_meetings[axis] += 1
+
+    assert sorted(by_axis) == [*range(num_axes)]
+    assert len({*label_components(itertools.chain(*by_axis.values()), num_peers=len(nodes))}) == 1
+
+
+def test_many_nodes_mix_about_as_fast_as_few() -> None:
+    few, many = (
+        forecast(schedule="local", num_peers=num_peers, group_size=8, peers_per_node=8).rounds_to_agree
+        for num_peers in (128, 2048)
+    )
+    assert many <= 2 * few
 
 
 def test_invalid_schedule_arguments_raise_descriptive_errors() -> None:
@@ -193,7 +240,7 @@ def test_empty_swarm_has_no_groups() -> None:
     assert groups_for_round("grid", round=0, num_members=0, group_size=2) == ()
 
 
-@pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.parametrize("name", [each for each in SCHEDULES if each != "local"])  # its axes have unequal turns
 @pytest.mark.parametrize("group_size", [2, 3, 4, 8])
 def test_lasting_groups_repeat_after_one_round_per_axis(name: str, group_size: int) -> None:
     for num_members in range(1, 34):

@@ -22,7 +22,7 @@ def test_variant_is_valid_and_adds_nothing_to_its_method(name):
     config = config_of(name)
     assert [*setting_notices(config), *check_gossip_settings(config)] == []
     assert not config.gossip.has_gain
-    assert config.gossip.is_compressed == (name == "streaming_diloco")
+    assert config.gossip.is_quantized == (name == "streaming_diloco")
 
 
 @pytest.mark.parametrize(

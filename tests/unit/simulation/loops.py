@@ -5,6 +5,7 @@ says how many steps it holds.
 """
 
 import itertools
+import sys
 import time
 from collections import Counter
 
@@ -126,8 +127,10 @@ class Training(Swarm):
         is_learning: False makes all further gradients 0.
     """
 
-    def __init__(self, steps_s, *, script=train_forever, links=None, size=4096, swarm=None, **gossip):
-        super().__init__()
+    def __init__(
+        self, steps_s, *, script=train_forever, links=None, size=4096, swarm=None, peers_per_node=sys.maxsize, **gossip
+    ):
+        super().__init__(peers_per_node=peers_per_node)
         self.script = script
         self.size = size
         self.num_founders = len(steps_s)

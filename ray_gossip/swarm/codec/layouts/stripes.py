@@ -14,7 +14,6 @@ from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout, 
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
     BlockLayout,
-    decode_change,
     dequantize,
     quantize,
 )
@@ -109,7 +108,7 @@ class StripeLayout(MessageLayout):
     def _move_parameters(self, sent: SentMessage, chunk: Chunk, mean: Tensor, agreed: MessageFormat) -> None:
         model = self._rows.model
         own = model.select_fragment(self._read_blocks(sent.blocks, chunk), agreed)
-        delta = change = decode_change(mean, agreed, own, sent.format.bits)
+        delta = change = mean - dequantize(own, sent.format.bits)
         if agreed.num_stripes < model.num_stripes:
             delta = change.new_zeros((len(change), model.num_stripes, BLOCK))
 

@@ -153,8 +153,6 @@ class LocalSwarm:
             all_reduce(slices, {name: weights[int(name)] if weights else 1.0 for name in peers})
             for name, peer in peers.items():
                 assert slices[name].is_finite
-                if len(peers) == len(self.peers):
-                    agreed = peer.slicer.name_common_reference(agreed)
                 if int(name) not in failing:
                     peer.slicer.finish(agreed.format, num_axes=num_axes)
         return RoundResult(
@@ -182,6 +180,6 @@ def all_reduce(slices, weights):
         for index in range(len(own.chunks[owner])):
             parts = {name: each.part(owner, index) for name, each in others.items() if name in own.part_bits}
             parts = {name: own.split_part(name, index, part) for name, part in parts.items()}
-            means = own.average(index, parts, weights)
-            for name, each in others.items():
-                each.store_mean(owner, index, each.split_mean(owner, index, means[name]))
+            mean = own.average(index, parts, weights)
+            for each in others.values():
+                each.store_mean(owner, index, each.split_mean(owner, index, mean))

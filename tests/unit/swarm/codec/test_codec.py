@@ -10,7 +10,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import OuterMomentum
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
 from ray_gossip.swarm.codec.layouts import LAYOUTS
-from ray_gossip.swarm.codec.planning import COMMON, RoundConditions, RoundPlanner
+from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.joining.averaging_state import split_stored_vector
@@ -117,7 +117,7 @@ def test_rounds_stay_stable_if_the_loop_resets_most_values(kept_of_64):
     assert (swarm.values - before).abs().max() < 8 * UPDATE
 
 
-@pytest.mark.parametrize("compression", ["none", "8bit", "int8"])
+@pytest.mark.parametrize("compression", ["none", "8bit"])
 def test_mean_is_weighted(compression):
     swarm = Swarm(3, compression=compression)
     swarm.train(2)
@@ -127,7 +127,7 @@ def test_mean_is_weighted(compression):
     assert (swarm.values - expected).abs().max() < 0.05 * UPDATE
 
 
-@pytest.mark.parametrize("compression", ["2bit", "int8", "none"])
+@pytest.mark.parametrize("compression", ["2bit", "8bit", "none"])
 def test_reported_sketch_and_norm_match_the_applied_update(compression):
     swarm = Swarm(2, compression=compression, fragments=2)
     swarm.train(5)
@@ -153,7 +153,7 @@ def test_norm_in_message_is_finite_exactly_if_state_is(tensor, value):
     assert bool(message.summary.isfinite().all()) == bool(np.isfinite(value))
 
 
-@pytest.mark.parametrize("compression", ["none", "fp16", "int8", "2bit"])
+@pytest.mark.parametrize("compression", ["none", "8bit", "2bit"])
 def test_statistics_get_plain_mean_without_rounding(compression):
     swarm = Swarm(2, compression=compression, outer="nesterov")
     swarm.peers[0].statistics[:] = 1e6 + 1  # more than 16 bits hold
@@ -176,9 +176,8 @@ def test_fragments_average_each_value_once(size, fragments):
 
 
 @pytest.mark.parametrize("rule", ["clip", "trimmed"])
-@pytest.mark.parametrize("compression", ["none", "int8", "4bit"])
-def test_robust_mean_holds_back_outlier_at_any_width(rule, compression):
-    swarm = Swarm(5, compression=compression, robust=rule)
+def test_robust_mean_holds_back_outlier(rule):
+    swarm = Swarm(5, robust=rule)
     before = swarm.values[0]
     swarm.peers[2].weights += 1e6
     swarm.train(4)
@@ -190,7 +189,7 @@ def test_robust_mean_holds_back_outlier_at_any_width(rule, compression):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("outer", ["nesterov", "heavy_ball"])
-@pytest.mark.parametrize(("compression", "error"), [("none", 0.01), ("fp16", 0.01), ("int8", 0.1), ("4bit", 0.5)])
+@pytest.mark.parametrize(("compression", "error"), [("none", 0.01), ("8bit", 0.1), ("4bit", 0.5)])
 def test_outer_step_matches_reference_implementation(outer, compression, error):
     swarm = Swarm(4, compression=compression, outer=outer)
     expected = OuterMomentum(swarm.expected_mean.numpy(), lr=0.7, momentum=0.5, nesterov=outer == "nesterov")
@@ -230,15 +229,14 @@ def test_exact_round_takes_no_outer_step_and_becomes_anchor():
         assert (swarm.values - mean).abs().max() < 1e-6
 
 
-# The common reference, and the averaging state.
+# The averaging state.
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("outer", ["none", "nesterov"])
-@pytest.mark.parametrize("gossip", [{"compression": "none"}, {"compression": "int8"}, {"compression": "fp16"}], ids=str)
 @pytest.mark.usefixtures("each_arithmetic")  # it compares the bits of two runs
-def test_peer_continues_from_its_averaging_state(gossip, outer):
-    undisturbed, resumed = (Swarm(4, outer=outer, group_size=2, exact_every=3, **gossip) for _ in range(2))
+def test_peer_continues_from_its_averaging_state(outer):
+    undisturbed, resumed = (Swarm(4, outer=outer, group_size=2, exact_every=3, compression="none") for _ in range(2))
     undisturbed.train(5)
     resumed.train(4)
     resumed.replace_peer(1, resumed.averaging_state(1))
@@ -247,24 +245,16 @@ def test_peer_continues_from_its_averaging_state(gossip, outer):
 
 
 @pytest.mark.parametrize(
-    ("compression", "flag", "arrays", "expected"),
-    [
-        ("int8", 1, [2, 3, 4], [2, 3, 4]),
-        ("int8", 0, [2, 3, 0], [2, 3, 9]),
-        ("fp16", 0, [2, 3], [2, 3, 9]),
-        ("none", 1, [2, 3, 4], [2, 3]),
-        ("int8", 1, [4], [9, 0, 4]),
-    ],
+    ("flag", "arrays", "expected"),
+    [(1, [2, 3, 4], [2, 3]), (0, [2, 3, 0], [2, 3]), (0, [2, 3], [2, 3]), (1, [4], [9, 0])],
 )
-def test_stored_averaging_state_is_flag_anchor_velocity_and_reference(compression, flag, arrays, expected):
-    """What it lacks starts from the weights, which are 9."""
-    gossip = GossipConfig(compression=compression, outer="nesterov")
+def test_stored_averaging_state_is_flag_anchor_velocity_and_reference(flag, arrays, expected):
+    """What it lacks starts from the weights, which are 9. No group has a use for its reference."""
+    gossip = GossipConfig(compression="8bit", outer="nesterov")
     saved = torch.tensor([flag, *np.repeat(arrays, 100)], dtype=torch.float32)
     peer = LocalPeer(gossip, torch.full((100,), 9.0), num_peers=2, saved=split_stored_vector(saved, num_parameters=100))
     found = {name: concatenate_on_cpu(each).tolist() for name, each in peer.codec.averaging_state().items()}
-    assert found == {
-        name: [value] * 100 for name, value in zip(("anchor", "velocity", "reference"), expected, strict=False)
-    }
+    assert found == {name: [value] * 100 for name, value in zip(("anchor", "velocity"), expected, strict=True)}
 
 
 def test_lasting_groups_store_no_reference():
@@ -273,23 +263,15 @@ def test_lasting_groups_store_no_reference():
     assert not len(swarm.averaging_state(0))
 
 
-def test_peers_without_common_reference_send_float32_until_exact_round():
-    swarm = Swarm(4, compression="int8", group_size=2, exact_every=6)
-    swarm.train(1)
-    swarm.replace_peer(0)
-    swarm.train(3)  # its groupmates, and then theirs, learn that the references differ
-    assert sent(swarm.train(3)) == [(32, 1.0)] * 3 + [(8, 1.0)] * 2
-    assert all(
-        torch.equal(peer.references[COMMON].values, swarm.peers[0].references[COMMON].values) for peer in swarm.peers
-    )
-    assert swarm.error_of_mean < 0.05
-
-
-def test_one_group_agrees_on_new_common_reference_without_exact_round():
-    swarm = Swarm(3, compression="fp16")
-    swarm.train(1)
-    swarm.replace_peer(0)
-    assert sent(swarm.train(3)) == [None, (32, 1.0), (16, 1.0)]
+@pytest.mark.parametrize(("schedule", "bits"), [("ring", 8), ("random", 32)])
+def test_peers_ignore_a_stored_reference(schedule, bits):
+    swarm = Swarm(4, compression="8bit", schedule=schedule, group_size=2)
+    for index in range(4):
+        swarm.replace_peer(index, {"reference": torch.full((SIZE,), 1e3)})
+    results = swarm.train(12)
+    assert {result.outcome for result in results} == {"averaged"}
+    assert results[-1].plan.format.bits == bits
+    assert swarm.error_of_mean < 0.1
 
 
 # The references of lasting groups, and the budget.
@@ -329,8 +311,9 @@ def test_every_stripe_is_averaged_although_references_are_lost_before_they_are_b
         (6, "grid", 4, 1.0),
         (12, "grid", 2, 1.0),
         (28, "grid", 2, 0.5),
-        (0.1, "random", 16, 1.0),
-        (3.5, "random", 16, 0.5),
+        (0.1, "ring", 4, 1.0),
+        (0.1, "random", 32, 1.0),
+        (1.7, "random", 32, 0.5),
     ],
 )
 def test_auto_compression_matches_bandwidth_without_losing_rounds(uncompressed_steps, schedule, bits, share):

@@ -46,11 +46,9 @@ def average(members, gradients, bits):
 
     for owner in NAMES:
         others = [name for name in NAMES if name != owner]
-        means = slices[owner].average(
-            0, {name: slices[name].part(owner, 0) for name in others}, dict.fromkeys(NAMES, 1)
-        )
+        mean = slices[owner].average(0, {name: slices[name].part(owner, 0) for name in others}, dict.fromkeys(NAMES, 1))
         for name in others:
-            slices[name].store_mean(owner, 0, means[name])
+            slices[name].store_mean(owner, 0, mean)
 
     for member in members.values():
         member.slicer.finish(plan.format, num_axes=1)

@@ -15,8 +15,8 @@ DRIFT = 0.3  # the part of an update that all peers and steps have in common, re
 # Each gives the options of a swarm. With `uncompressed_steps`, auto settles on 32, 16, 8, 4 and 2 bits.
 WIDTHS = [
     *({"uncompressed_steps": steps} for steps in (0.1, 1.5, 3.0, 6.0, 12.0)),
-    *({"compression": name} for name in ("none", "fp16", "int8", "8bit", "4bit", "2bit")),
-    *({"compression": name, "fragments": 2} for name in ("none", "int8", "2bit")),
+    *({"compression": name} for name in ("none", "8bit", "4bit", "2bit")),
+    *({"compression": name, "fragments": 2} for name in ("none", "8bit", "2bit")),
 ]
 USUAL = {
     "width": {"uncompressed_steps": 1.5},

@@ -189,7 +189,7 @@ def test_fused_mean_of_blocks_equals_that_of_torch(draw):
     for context in (contextlib.nullcontext(), without_kernels()):
         residual, answer = earlier.clone(), torch.empty(*shape, block_bytes(agreed.bits), dtype=torch.uint8)
         with context:
-            average(task._replace(residual=residual.numpy() if agreed.bits < 32 else None), parts, [answer.numpy()])
+            average(task._replace(residual=residual.numpy() if agreed.bits < 32 else None), parts, answer.numpy())
         for stripes, positions in task.stripe_ranges:
             residual[:, stripes] += dequantize(answer, agreed.bits)[:, positions]
         answers.append(answer)
@@ -205,7 +205,7 @@ def test_mean_of_floats_is_weighted_and_keeps_equal_values(dtype, size):
     values, weights = torch.randn(3, size).to(dtype), torch.tensor([0.1, 3.0, 7.0], dtype=torch.float64)
     values[:, ::2] = values[0, ::2].clone()
     answer = torch.empty(size, 1, dtype=dtype)
-    average(MeanTask("none", weights.tolist()), [*map(as_received, values)], [answer.view(torch.uint8).numpy()])
+    average(MeanTask("none", weights.tolist()), [*map(as_received, values)], answer.view(torch.uint8).numpy())
     torch.testing.assert_close(answer[:, 0], (weights @ values.double() / weights.sum()).to(dtype))
     assert torch.equal(answer[::2, 0], values[0, ::2])
 
@@ -219,7 +219,7 @@ def test_part_that_is_not_finite_gives_answer_that_is_not_finite(bits, last_word
     answer = np.zeros(parts.shape[1:], np.uint8)
     for weight in (1.0, 0.0):
         task = MeanTask("none", [1.0, weight], [bits] * 2, bits)
-        average(task, [*map(as_received, parts)], [answer])
+        average(task, [*map(as_received, parts)], answer)
         assert has_finite_values(answer[:4])
         assert not has_finite_values(answer)
 
@@ -229,7 +229,6 @@ def test_fused_measurement_of_change_equals_that_of_torch(draw):
     layout = BlockLayout(size, size)
     format, agreed = draw_formats(draw, layout)
     format = format._replace(is_sampled=draw.random() < 0.7)
-    agreed = agreed._replace(kind=draw.choice(["lasting", "lasting", "common"]))
     meter, arguments = (
         ChangeMeter(layout),
         (random_message(layout, format), format, random_message(layout, agreed), agreed),
@@ -239,5 +238,4 @@ def test_fused_measurement_of_change_equals_that_of_torch(draw):
         expected = meter.measure(*arguments)
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-3)
     assert (found.sketch is not None) == format.is_sampled
-    variance = 1 if agreed.is_relative else 2
-    assert found.norm == pytest.approx((variance * layout.num_rows * agreed.num_stripes * BLOCK) ** 0.5, rel=0.25)
+    assert found.norm == pytest.approx((2 * layout.num_rows * agreed.num_stripes * BLOCK) ** 0.5, rel=0.25)

@@ -38,7 +38,7 @@ def test_listeners_keep_their_weights_the_swarm_its_mean_and_groups_their_refere
     assert {*map(len, by_id.values())} == {1}
 
 
-@pytest.mark.parametrize("compression", ["none", "int8", "4bit"])
+@pytest.mark.parametrize("compression", ["none", "8bit", "4bit"])
 def test_peer_that_is_behind_takes_the_mean_of_the_others_with_any_alpha(compression):
     swarm = LocalSwarm(4, torch.zeros(SIZE), compression=compression, alpha=0.5)
     swarm.peers[3].weights += torch.randn(SIZE, generator=torch.Generator().manual_seed(0))

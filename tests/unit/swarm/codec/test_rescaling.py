@@ -61,7 +61,7 @@ SETTINGS = [
     {"group_size": 2, "alpha": 0.5},
     {"group_size": 2, "schedule": "random"},
     {"compression": "none", "robust": "clip"},
-    {"compression": "int8", "fragments": 2},
+    {"compression": "8bit", "fragments": 2},
 ]
 
 

@@ -210,12 +210,6 @@ def check_sketch_of_a_sample_of_the_blocks():
     torch.testing.assert_close(fused.encode(format).summary, plain.encode(format).summary, rtol=1e-4, atol=1e-3)
 
 
-def check_relative_answer():
-    fused, plain = make_pair(torch.float32)
-    format = plain.layout.whole_format(8, "common")
-    compare_round(fused, plain, format, format)
-
-
 def check_amsgrad_takes_torch_for_second_moments():
     fused, plain = make_pair(torch.float32, amsgrad=True)
     format = plain.layout.whole_format(4)._replace(second_moments=(1000, 3500))
@@ -258,7 +252,6 @@ def check_summary_is_finite_exactly_if_state_is():
     [
         check_round_without_reference,
         check_sketch_of_a_sample_of_the_blocks,
-        check_relative_answer,
         check_amsgrad_takes_torch_for_second_moments,
         check_steps_that_the_device_counts,
         check_other_strides_take_torch_and_new_memory_is_found,

@@ -115,7 +115,7 @@ def average(size, format, pairs, *, num_rounds=1):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("size", [SMALL, 2 * LARGE])
-@pytest.mark.parametrize("format", [(4, "lasting"), (32, "weights"), (8, "gradients"), (8, "common")], ids=str)
+@pytest.mark.parametrize("format", [(4, "lasting"), (32, "weights"), (8, "gradients")], ids=str)
 def test_shared_memory_tcp_and_a_mixed_group_give_the_same_bits(size, format):
     over_tcp, tcp_bytes = average(size, format, [], num_rounds=2)
     mixed, mixed_bytes = average(size, format, ALL_PAIRS[:1], num_rounds=2)
@@ -124,8 +124,7 @@ def test_shared_memory_tcp_and_a_mixed_group_give_the_same_bits(size, format):
     assert all(map(all, over_tcp))
     assert over_tcp == mixed == shared
     assert shared_bytes < mixed_bytes < tcp_bytes
-    has_shared_means = size > SMALL and format[1] != "common"  # a relative answer is in private memory
-    assert shared_bytes < (0.01 if has_shared_means else 0.55) * tcp_bytes
+    assert shared_bytes < (0.01 if size > SMALL else 0.55) * tcp_bytes
 
 
 class Killed(BaseException):

@@ -46,7 +46,7 @@ def decide(plans, *, can_hold=lambda format: True, **options):
         pytest.param([plan(1), plan(1), plan(2, asks_to_rebuild=True)], "ABC", id="one cannot catch up"),
         pytest.param([plan(1, bits=32)] * 2 + [plan(2)], "ABC", id="still building"),
         pytest.param([plan(1, bit_budget=32)] * 2 + [plan(2)], "AB", id="fast link"),
-        pytest.param([plan(each, kind="common") for each in (1, 1, 2)], "ABC", id="groups that change"),
+        pytest.param([plan(each, kind="weights") for each in (1, 1, 2)], "ABC", id="groups that change"),
     ],
 )
 def test_members_without_the_best_reference_catch_up(plans, holders):
@@ -102,7 +102,7 @@ def test_group_takes_the_bit_budget_of_its_slowest_link():
 
 
 @pytest.mark.parametrize(
-    ("kind", "num_back_soon", "averages"), [("lasting", 1, True), ("lasting", 2, False), ("common", 2, True)]
+    ("kind", "num_back_soon", "averages"), [("lasting", 1, True), ("lasting", 2, False), ("weights", 2, True)]
 )
 def test_lasting_group_does_not_average_without_two_live_members(kind, num_back_soon, averages):
     group = Group(bytes(GROUP_ID_BYTES), tuple("AB"), dict.fromkeys("AB", plan(1, kind=kind)), num_back_soon)

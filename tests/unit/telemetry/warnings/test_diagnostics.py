@@ -515,12 +515,12 @@ class TestWarningOutput:
         ({"seconds": 5}, "set gossip.steps=auto"),
         ({"compression": "none"}, "set gossip.compression=auto"),
         (
-            {"steps": 20, "compression": "int8", "fragments": 4},
+            {"steps": 20, "compression": "8bit", "fragments": 4},
             "set gossip.steps=auto gossip.compression=auto gossip.fragments=1",
         ),
-        ({"outer": "nesterov"}, "set gossip.compression=fp16"),
-        ({"steps": 20, "robust": "clip"}, "set gossip.compression=fp16"),
-        ({"outer": "nesterov", "compression": "int8"}, ""),
+        ({"outer": "nesterov"}, "set gossip.compression=8bit"),
+        ({"steps": 20, "robust": "clip"}, ""),
+        ({"outer": "nesterov", "compression": "8bit"}, ""),
     ],
 )
 def test_advice_for_slow_network_suggests_defaults_where_they_compress(gossip, fix):
