@@ -45,7 +45,7 @@ from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.run import Run
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import PeerStarted, Progress, Record, RoundReport, RoundSummary, Usage
-from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.system.output_capture import Chunk
 from ray_gossip.telemetry import Observer, RunLog, restore_observer
 from ray_gossip.telemetry.outputs.console import LiveView

@@ -25,7 +25,7 @@ class OuterMomentum:
     average takes no step, so the next pseudo-gradient includes all progress since then. The arithmetic is that of
     `torch.optim.SGD(momentum=..., nesterov=...)`, in the dtype of `anchor`.
 
-    With small groups use Nesterov: heavy ball diverges in pairs (`outer_contraction`).
+    With small groups use Nesterov: heavy ball diverges in pairs.
 
     References:
         Douillard et al., DiLoCo, https://arxiv.org/abs/2311.08105.

@@ -1,8 +1,8 @@
 """Group schedules: pure functions from which every peer computes the same groups, without any message.
 
 A schedule splits the slots 0..num_members-1 (`swarm/protocol/slots.py`) into disjoint groups. How well random groups
-mix depends only on their number, not on their sizes (`mixing.contraction`). So groups are as few as `group_size`
-allows, and then as equal as possible: 5 members with group_size 4 meet as 3+2, not as 4+1.
+mix depends only on their number, not on their sizes. So groups are as few as `group_size` allows, and then as equal as
+possible: 5 members with group_size 4 meet as 3+2, not as 4+1.
 
 Peers on different machines and Python versions must agree. The algorithms of `random.shuffle` and
 `Generator.permutation` may change between versions, so shuffling sorts the raw 64-bit words of PCG64, which numpy

@@ -14,12 +14,19 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from ray_gossip.mixing.closed_form import FailureMode
 from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.mixing.schedule import Groups, Schedule, groups_for_round
 
 Codec = Callable[[NDArray[Any]], NDArray[Any]]
 """Compresses and decompresses each row of an array [num_peers, size]."""
+
+FailureMode = Literal["regroup", "rest", "void", "slice"]
+"""How a round handles members that fail, each independently with the same probability.
+
+regroup: the survivors form new random groups of at least M. rest: the rest of each group continues. void: a group with
+a failure averages nothing. slice: the slice that a failed member should reduce stays unchanged, and the other slices
+are averaged over the survivors.
+"""
 
 Overlap = Literal["none", "serial", "pipelined"]
 """ none: local steps wait for the round.

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from benchmarks.support.real_peers import GossipPeer, start_swarm
 from ray_gossip.events.records import RoundReport
-from ray_gossip.mixing import consensus_distance
+from ray_gossip.mixing.spread import consensus_distance
 from tests.flat_state import add_delta
 from tests.swarm.swarms import blocking
 

@@ -13,8 +13,9 @@ from numpy.typing import NDArray
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.mixing import average_round, squared_spread
 from ray_gossip.mixing.schedule import groups_for_round
+from ray_gossip.mixing.simulation import average_round
+from ray_gossip.mixing.spread import squared_spread
 from ray_gossip.swarm.codec.quantization import BLOCK
 from tests.swarm.swarms import blocking
 

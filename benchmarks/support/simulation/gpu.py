@@ -52,8 +52,8 @@ def charge_rounds(times: Times, find_gpu: Callable[[], Gpu]) -> None:
     def after_arithmetic(method: Callable[..., None]) -> Callable[..., None]:
         def call(exchange: StateExchange, *arguments: Any) -> None:
             method(exchange, *arguments)
-            is_striped = exchange._codec.planner.plan.format.is_striped
-            find_gpu().work((times.arithmetic if is_striped else times.low_rank) / 2000)
+            is_low_rank = exchange._codec.planner.plan.format.is_low_rank
+            find_gpu().work((times.low_rank if is_low_rank else times.arithmetic) / 2000)
 
         return call
 

@@ -219,7 +219,7 @@ def _measure_mean_s(bits: int) -> float:
     task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=[(slice(0, MAX_STRIPES), slice(0, MAX_STRIPES))])
     if bits < 32:
         task = task._replace(residual=values[0].zero_().numpy())
-    return _time_shortest(lambda: average(task, parts, [answer])) / _CPU_VALUES
+    return _time_shortest(lambda: average(task, parts, answer)) / _CPU_VALUES
 
 
 def _time_shortest(work: Callable[[], object], num_tries: int = _NUM_TRIES) -> float:

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from ray_gossip.cli.plan.links import ddp_link_bytes, link_loads
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.mixing import Forecast, OuterMomentum, forecast
 from ray_gossip.mixing.bit_budget import mixed_share
 from ray_gossip.mixing.ddp_time import ddp_step_s
+from ray_gossip.mixing.forecast import Forecast, forecast
 from ray_gossip.mixing.gradient_bits import do_four_bits_pay
+from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.mixing.pace import (
     PaceChoices,
     ddp_speedup,
@@ -229,9 +230,8 @@ def _simulate_rounds(
     compression: tuple[int, float] | None = None,
 ) -> _Round:
     """Returns the round on which the planner of a real peer settles, if each takes its predicted time."""
-    from ray_gossip.swarm.codec.layouts import LAYOUTS  # loads torch
     from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
-    from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes
+    from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes  # loads torch
     from ray_gossip.swarm.codec.reference import Reference
     from ray_gossip.swarm.codec.round_result import RoundResult
 
@@ -240,7 +240,7 @@ def _simulate_rounds(
     shapes = conditions.tensor_shapes or _assume_shapes(num_parameters)
     layout = BlockLayout(size, num_parameters, gossip.fragments, tensor_shapes=shapes)
     without_exact = gossip.model_copy(update={"exact_every": 0})
-    planner = RoundPlanner(without_exact, layout, LAYOUTS)
+    planner = RoundPlanner(without_exact, layout)
     planner.num_axes = count_references(gossip, conditions.num_peers)
     planner.references = {axis: Reference(0) for axis in range(planner.num_axes)}
     loads = _link_loads(gossip, conditions)

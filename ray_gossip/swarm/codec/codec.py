@@ -5,7 +5,7 @@
 
 The changes of a group sum to zero, and what rounding leaves out stays in `x_i - r` and is sent later. A round that
 fails changes nothing. `planning.py` says which r a round uses, and `slice_mean.py` computes the mean. A message may
-hold only a part of `x_i - r`; its layout says which (`message_layout.py`).
+hold only a part of `x_i - r`; its layout says which (`formats.py`).
 
 This torch code takes a few rows at a time, and leaves messages in host memory. So it needs little of a device's memory.
 `fused.py` runs the usual rounds faster.
@@ -25,18 +25,20 @@ from ray_gossip.mixing.outer_momentum import outer_step
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.state.tensors.shard import Shard
 from ray_gossip.state.training_state import TrainingState
-from ray_gossip.swarm.codec.layouts import LAYOUTS
-from ray_gossip.swarm.codec.layouts.stripes import MASK
-from ray_gossip.swarm.codec.message_layout import SentMessage
+from ray_gossip.swarm.codec.formats import allows_low_rank
+from ray_gossip.swarm.codec.layouts.low_rank import LowRankCodec
+from ray_gossip.swarm.codec.layouts.stripes import MASK, StripeCodec
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.quantization import (
     BlockLayout,
     Message,
+    SentMessage,
     compute_reference_id,
 )
 from ray_gossip.swarm.codec.rank_rows import RankRows
 from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _OUTER_NAMES = ("anchor", "velocity")
 
@@ -51,8 +53,8 @@ class Codec:
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
         self._gossip = gossip
         self.layout = layout
-        self.planner = RoundPlanner(gossip, layout, LAYOUTS)
-        self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
+        self.planner = RoundPlanner(gossip, layout)
+        self._outer: list[Tensor] = []  # the anchor and the velocity of `OuterMomentum`
         # Of the round in flight:
         self._sent: Tensor | None = None
         self._to_anchor: Tensor | None = None  # the anchor minus the parameters
@@ -77,9 +79,8 @@ class Codec:
         self._link, self._device = link, link.device
         self._zero = torch.zeros((), dtype=torch.float32, device=link.device)
         self.rows.move_to(link)
-        self._layouts = {
-            index: each(self.rows) for index, each in enumerate(LAYOUTS) if each.is_allowed(self._gossip, self.layout)
-        }
+        self._stripes = StripeCodec(self.rows)
+        self._low_rank = LowRankCodec(self.layout.tiles, link) if allows_low_rank(self._gossip, self.layout) else None
         self._outer = [each.to(link.device) for each in self._outer]
         for reference in self.planner.references.values():
             reference.values = None if reference.values is None else reference.values.to(link.device)
@@ -141,8 +142,7 @@ class Codec:
         format, link = self.planner.plan.format, self._link
         message = self.layout.message(out, format)
         with state.flat_views() as views:
-            layout, planner = self._layouts[format.layout], self.planner
-            extremes = layout.encode(views, planner.reference, format, planner.round, message.blocks)
+            extremes = self._encode_blocks(views, format, out=message.blocks)
             sample = self.rows.read_sample(views) if format.is_sampled else None
             self._to_anchor = self._subtract_from_anchor(views) if self._outer else None
             if self._others:
@@ -178,7 +178,7 @@ class Codec:
             reference.values = self.rows.new_blocks()
             reference.basis = reference.basis.to(self._device)
         received = self.layout.message(answers[missed.offset :], agreed)
-        self._layouts[agreed.layout].apply(received.blocks, agreed, reference, None)
+        self._apply_blocks(received.blocks, agreed, reference, None)
 
     def take_latest_mean(self, state: TrainingState, axis: int) -> None:
         """Replaces the parameters by the reference of a lasting group."""
@@ -188,6 +188,29 @@ class Codec:
         with state.flat_views(write=True) as views:
             for chunk in self.rows.chunks:
                 self.rows.add(views, chunk, reference.values[chunk.rows] - self.rows.read(views, chunk))
+
+    def _encode_blocks(self, parameters: Sequence[Tensor], format: MessageFormat, *, out: Tensor) -> list[Tensor]:
+        """Returns numbers that are finite only if all parameters are, including those that the format leaves out."""
+        reference = self.planner.reference
+        if not format.is_low_rank:
+            return self._stripes.encode(parameters, reference, format, self.planner.round, out)
+
+        assert self._low_rank is not None
+        assert reference is not None
+        assert reference.values is not None
+        return self._low_rank.encode(parameters, self.rows.split(reference.values), reference.basis, out=out)
+
+    def _apply_blocks(
+        self, answer: Tensor, agreed: MessageFormat, reference: Reference | None, sent: SentMessage | None
+    ) -> None:
+        if not agreed.is_low_rank:
+            self._stripes.apply(answer, agreed, reference, sent)
+        elif reference is not None and reference.values is not None:  # or its groups have just ceased to last
+            assert self._low_rank is not None
+            origins = self.rows.split(reference.values)
+            reference.basis = self._low_rank.apply(
+                answer, origins, reference.basis, is_probe=agreed.is_probe, sent=sent
+            )
 
     def _apply(self, state: TrainingState, answer: Tensor, reference: Reference | None, result: RoundResult) -> None:
         assert self._sent is not None
@@ -206,7 +229,7 @@ class Codec:
                 moments = (link.to_device(self._own_second_moments(each, span)) for each in (received, sent))
                 state.update_second_moments(span, *moments)
             own_side = SentMessage(views, own, sent.blocks, alpha, adjust)
-            self._layouts[agreed.layout].apply(received.blocks, agreed, reference, own_side)
+            self._apply_blocks(received.blocks, agreed, reference, own_side)
             if self._others:
                 change = link.to_device([received.others]) - link.to_device([sent.others])
                 self.rows.join(views).add(views, self._others, change if alpha == 1 else change.mul_(alpha))

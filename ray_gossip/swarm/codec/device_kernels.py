@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.swarm.codec.kernels import BLOCK, HEADROOM, MAX_RESIDUALS
 from ray_gossip.swarm.codec.quantization import BlockLayout, BlockSketch
@@ -46,7 +46,7 @@ class DeviceKernels:
         self.blocks_offset = self._others_offset + 4 * (layout.size - layout.num_parameters)
 
     def covers(self, format: MessageFormat) -> bool:
-        return format.is_striped and self.layout.message_bytes(format) <= self.sent.numel()
+        return not format.is_low_rank and self.layout.message_bytes(format) <= self.sent.numel()
 
     def encode(self, state: Table, reference: Tensor | None, format: MessageFormat) -> None:
         """Writes all of `sent` but the second moments."""

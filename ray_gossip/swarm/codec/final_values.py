@@ -10,8 +10,7 @@ from torch import Tensor
 
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.state.tensors.device import CPU
-from ray_gossip.swarm.codec.layouts import add_answer
-from ray_gossip.swarm.codec.layouts.stripes import write_blocks
+from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
 from ray_gossip.swarm.codec.quantization import BlockLayout, compute_reference_id, has_finite_values, values_at_a_time
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.slices import Slices

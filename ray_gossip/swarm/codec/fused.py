@@ -101,7 +101,7 @@ class FusedCodec(Codec):
     def _usable_kernels(self, state: TrainingState, format: MessageFormat) -> Kernels | None:
         kernels = CACHE.get(may_compile=True)
         is_covered = self._device == CPU and not self._outer and not state.is_sharded and state.device == CPU
-        return kernels if is_covered and format.is_striped else None
+        return kernels if is_covered and not format.is_low_rank else None
 
     def _encode_fused(self, state: TrainingState, out: Tensor) -> bool:
         """Returns False, and writes nothing, if the kernels do not cover this round."""

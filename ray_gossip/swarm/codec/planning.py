@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.config import GossipConfig
@@ -20,13 +19,11 @@ from ray_gossip.mixing.bit_budget import (
     min_bits,
 )
 from ray_gossip.mixing.schedule import NO_AXIS, axis_of_round, count_meetings
-from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout
+from ray_gossip.swarm.codec.formats import allows_low_rank, choose_low_rank, choose_stripes, wants_low_rank
 from ray_gossip.swarm.codec.reference import BasisSource, Reference
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.round_plan import (
     NO_REFERENCE,
-    ONLY_STRIPES,
-    STRIPES,
     PacePlan,
     RoundKind,
     RoundPlan,
@@ -47,7 +44,7 @@ class RoundConditions(NamedTuple):
     has_second_moments: bool = False
     interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
-    needs_stripes: bool = False  # this peer cannot compute other layouts
+    needs_stripes: bool = False  # this peer cannot compute low rank
 
 
 def _count_free_bits(model: BlockLayout) -> float:
@@ -79,17 +76,14 @@ class RoundPlanner:
         round, plan, reference: of the round in flight.
     """
 
-    def __init__(self, gossip: GossipConfig, model: BlockLayout, layouts: Sequence[type[MessageLayout]]) -> None:
+    def __init__(self, gossip: GossipConfig, model: BlockLayout) -> None:
         self._gossip = gossip
         self._model = model
-        self._layouts = layouts
-        self._allowed_layouts = sum(each.is_allowed(gossip, model) << index for index, each in enumerate(layouts))
-        if gossip.outer != "none":
-            self._allowed_layouts = ONLY_STRIPES
+        self._allows_low_rank = allows_low_rank(gossip, model) and gossip.outer == "none"
         self.num_parameters = model.num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_paces: dict[int, PacePlan] = {}  # by axis: what its group has agreed on for its next round
-        self._group_layouts = defaultdict[int, int](lambda: self._choose_layout(None))  # the same
+        self._wants_low_rank = defaultdict[int, bool](lambda: gossip.fixed_rank > 0)  # the same
         self._lone_axes = set[int]()  # along which the latest round has found no live groupmate
         self._axis = NO_AXIS
         self.num_axes = self.round = 0
@@ -149,25 +143,24 @@ class RoundPlanner:
         num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take a fragment's turns
         turn = round - num_exact if gossip.fragments > 1 else own_turn
 
-        layout = self._group_layouts[axis]
         budget, fewest, wanted_bits = self._choose_budget(turn, conditions)
 
-        allowed_layouts = self._allowed_layouts if kind == "lasting" and not conditions.needs_stripes else ONLY_STRIPES
-        if not allowed_layouts >> layout & 1 or self.complete_reference(axis) is None:
-            layout = STRIPES
-        format = self._layouts[layout].choose_format(
-            gossip, model, FormatRequest(kind, budget, fewest, turn, reference)
-        )
+        may_use_low_rank = self._allows_low_rank and kind == "lasting" and not conditions.needs_stripes
+        complete = self.complete_reference(axis)
+        if may_use_low_rank and self._wants_low_rank[axis] and complete is not None:
+            format = choose_low_rank(gossip, model, budget=budget, side=complete.basis.side)
+        else:
+            format = choose_stripes(
+                gossip, model, kind=kind, budget=budget, fewest_bits=fewest, turn=turn, reference=reference
+            )
 
         moments = 0, 0
         if conditions.has_second_moments and _sends_second_moments(gossip, format.share):
             moments = _choose_second_moments(own_turn, format.bits_per_parameter, model.num_parameters)
         return RoundPlan(
-            format._replace(
-                layout=layout, is_probe=not budget, is_sampled=conditions.is_sampled, second_moments=moments
-            ),
+            format._replace(is_probe=not budget, is_sampled=conditions.is_sampled, second_moments=moments),
             NO_REFERENCE if reference is None else reference.id,
-            pace=PacePlan(wanted_bits, allowed_layouts, conditions.interval_s),
+            pace=PacePlan(bit_budget=wanted_bits, allows_low_rank=may_use_low_rank, interval_s=conditions.interval_s),
         )
 
     def _choose_budget(self, turn: int, conditions: RoundConditions) -> tuple[float, int, float]:
@@ -179,15 +172,19 @@ class RoundPlanner:
             fixed = gossip.bits / gossip.fragments
             return fixed, max(fewest, gossip.bits) if is_ready else 32, fixed
 
+        within_s = conditions.within_s
+        if not is_ready and gossip.schedule == "local" and axis > 0:  # or these rare rounds would hardly mix for long
+            within_s *= gossip.cross_every
+
         free = _count_free_bits(self._model)
-        wanted = own.bits(conditions.within_s, turn=turn, fewest=fewest)
+        wanted = own.bits(within_s, turn=turn, fewest=fewest)
         if self._model.num_stripes == 1:  # a larger model must be able to probe with one stripe
             wanted = max(wanted, free)
 
         # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
         budget = self._group_paces[axis].bit_budget if axis in self._group_paces else wanted
-        if self._group_layouts[axis] == STRIPES:  # with finer sizes, one would always differ, and the others send twice
-            budget = min(budget, wanted or own.bits(conditions.within_s, turn=None, fewest=fewest))
+        if not self._wants_low_rank[axis]:  # with finer sizes, one would always differ, and the others send twice
+            budget = min(budget, wanted or own.bits(within_s, turn=None, fewest=fewest))
 
         waiting_bits = conditions.waiting_bits
         if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
@@ -195,14 +192,6 @@ class RoundPlanner:
         if waiting_bits and is_ready:  # steps wait for these bits, however long they take, but not for a new reference
             wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
         return budget, fewest if is_ready else 32, wanted
-
-    def _choose_layout(self, previous: RoundPlan | None) -> int:
-        """Messages of different layouts cannot be averaged, so only what all members know decides."""
-        for index in range(len(self._layouts) - 1, STRIPES, -1):
-            is_allowed = previous is None or previous.pace.allowed_layouts >> index & 1
-            if is_allowed and self._layouts[index].is_wanted(self._gossip, previous):
-                return index
-        return STRIPES
 
     def end_round(self, result: RoundResult) -> Reference | None:
         """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
@@ -246,7 +235,7 @@ class RoundPlanner:
 
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
         self._group_paces[axis] = agreed.pace
-        self._group_layouts[axis] = self._choose_layout(agreed)
+        self._wants_low_rank[axis] = wants_low_rank(self._gossip, agreed)
         if result.outcome == "averaged" and not result.is_fetched:
             is_smallest = agreed.format.num_stripes == 1 and not (agreed.is_lasting and agreed.format.bits == 32)
             self._budgets[axis].record(

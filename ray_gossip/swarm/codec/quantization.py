@@ -15,7 +15,7 @@ import functools
 import itertools
 import math
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,8 +24,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
-from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS, MAX_STRIPES, MOMENT_PARTS
+from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.kernel_cache import CACHE
@@ -208,6 +208,17 @@ class Message(NamedTuple):
     second_moments: Tensor  # bfloat16, which has the range of float32
 
 
+class SentMessage(NamedTuple):
+    """What a member needs to move its parameters by an answer."""
+
+    parameters: Sequence[Tensor]
+    format: MessageFormat
+    blocks: Tensor
+    alpha: float
+    # Changes a move in place, given its rows and stripes. Only stripes get it, for outer momentum.
+    adjust: Callable[[Tensor, tuple[slice, slice]], None] | None = None
+
+
 class BlockLayout:
     """Presents the parameters as [num_rows, num_stripes, BLOCK], padded with zeros.
 
@@ -311,7 +322,7 @@ class BlockLayout:
 
 
 class BlockSketch:
-    """A count sketch like `mixing.Sketch` that runs on any device, and reads an even sample of a large model's blocks.
+    """A count sketch like `Sketch` that runs on any device, and reads an even sample of a large model's blocks.
 
     The network process can afford to decode that sample, and so knows how a round changes the sketch.
 

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import struct
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.mixing.worth import Worth
+from ray_gossip.swarm.protocol.messages import BASIS_HEADER, BasisHeader
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
-
-_HEAD = struct.Struct("<Q4I")
 
 
 class BasisSource(NamedTuple):
@@ -32,19 +31,20 @@ class BasisSource(NamedTuple):
 
         if self.blocks is None:
             return torch.empty(0, dtype=torch.uint8, device="cpu")
-        head = bytearray(_HEAD.pack(self.num_directions, self.side, *self.blocks.shape))
-        return torch.cat([torch.frombuffer(head, dtype=torch.uint8), self.blocks.cpu().view(-1)])
+        num_rows, rank, width = self.blocks.shape
+        header = bytearray(BASIS_HEADER.pack(BasisHeader(self.num_directions, self.side, (num_rows, rank, width))))
+        return torch.cat([torch.frombuffer(header, dtype=torch.uint8), self.blocks.cpu().view(-1)])
 
     @classmethod
     def unpack(cls, packed: Tensor) -> BasisSource:
         """Is the reverse of `pack`. Raises ValueError for other bytes."""
         if not len(packed):
             return cls()
-        if len(packed) > _HEAD.size:
-            num_directions, side, num_rows, rank, width = _HEAD.unpack_from(packed.numpy().data)
-            if side < 2 and num_directions < 2**53 and len(packed) == _HEAD.size + num_rows * rank * width:
-                return cls(side, num_directions, packed[_HEAD.size :].view(num_rows, rank, width))
-        raise ValueError("its basis is malformed")
+
+        header, blocks = BASIS_HEADER.unpack(packed.numpy().data)
+        if not blocks or len(blocks) != math.prod(header.shape):
+            raise ValueError("its basis is malformed")
+        return cls(header.side, header.num_directions, packed[BASIS_HEADER.size :].view(header.shape))
 
 
 @dataclass

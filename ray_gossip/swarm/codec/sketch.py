@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, BlockSketch, dequantize
@@ -40,7 +40,7 @@ class ChangeMeter:
 
     def measure(self, sent: Tensor, format: MessageFormat, answer: Tensor, agreed: MessageFormat) -> RoundChange:
         """Returns the change from the message `sent` to the message `answer`, both uint8."""
-        if not agreed.is_striped:
+        if agreed.is_low_rank:
             return self._measure_coefficients(sent, format, answer, agreed)
         layout, sketch = self._layout, self._sketch if format.is_sampled else self._small_sketch
         if (kernels := CACHE.get()) is None:
@@ -54,7 +54,7 @@ class ChangeMeter:
     def _measure_coefficients(
         self, sent: Tensor, format: MessageFormat, answer: Tensor, agreed: MessageFormat
     ) -> RoundChange:
-        """Other layouts keep lengths, so the change is as long as that of the message's values."""
+        """Low rank keeps lengths, so the change is as long as that of the message's values."""
         received, own = self._layout.message(answer, agreed).blocks, self._layout.message(sent, format).blocks
         stride = 1 + len(received) // _BLOCKS_FOR_NORM
         mean = dequantize(received[::stride], agreed.bits)

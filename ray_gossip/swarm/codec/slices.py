@@ -21,7 +21,7 @@ from torch import Tensor
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.schedule import axis_of_round
-from ray_gossip.swarm.codec.layouts.stripes import GOLDEN_RATIO
+from ray_gossip.swarm.codec.formats import GOLDEN_RATIO
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
     BlockLayout,
@@ -294,7 +294,7 @@ class MessageSlicer:
         owned = [each.rows for chunk in slices.chunks[self._own] for each in chunk if each.num_blocks]
         self._round = round
         self._residual = None
-        if not agreed.is_striped:  # its rows stand for other values in the next round, so a residual would not fit
+        if agreed.is_low_rank:  # its rows stand for other values in the next round, so a residual would not fit
             slices.tasks = {rows.start: MeanTask("none", bits=agreed.bits, seed=(round, rows.start)) for rows in owned}
             return slices
 
@@ -348,7 +348,7 @@ class MessageSlicer:
 
     def _choose_statistics(self, agreed: MessageFormat, round: int) -> tuple[int, int]:
         """Returns the part of the running statistics that a round averages, and the number of parts."""
-        if not agreed.is_striped:
+        if agreed.is_low_rank:
             layout = self._layout
             allowed_bytes = _STATISTICS_SHARE * layout.blocks_bytes(agreed)
             num_parts = max(1, math.ceil(4 * (layout.size - layout.num_parameters) / allowed_bytes))

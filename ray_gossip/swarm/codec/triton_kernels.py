@@ -17,7 +17,7 @@ from typing import Any
 import triton
 import triton.language as tl
 
-from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.state.training_state import MIN_SECOND_MOMENT
 from ray_gossip.swarm.codec import kernels, tensor_table
 

@@ -176,7 +176,7 @@ class GossipEngine(PeerEngine):
         self.network.start_round(request, wait_for_message)
 
     def _find_reason_for_stripes(self, state: TrainingState) -> str:
-        """Returns why this peer can use no other layout, if it cannot."""
+        """Returns why this peer cannot use low rank, or "" if it can."""
         if state.is_sharded:
             return "the model is sharded"
         if self.codec.rows.has_masks:

@@ -25,7 +25,7 @@ from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.device_rounds import DeviceRounds
 from ray_gossip.swarm.codec.fused import FusedCodec
-from ray_gossip.swarm.codec.layouts import add_answer
+from ray_gossip.swarm.codec.host_vector import add_answer
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import Reference
@@ -246,20 +246,19 @@ class StateExchange(RankExchange):
     @profiled("catch_up")
     def apply_missed(self, rounds: Sequence[MissedRound]) -> None:
         """Brings the references up to date."""
-        if self._sharded is None or all(
-            each.result.plan is None or each.result.plan.format.is_striped for each in rounds
-        ):
+        has_low_rank = any(each.result.plan and each.result.plan.format.is_low_rank for each in rounds)
+        if self._sharded is None or not has_low_rank:
             self._apply_or_fall_back(self._apply_missed, rounds)
             return
 
         for missed in rounds:
-            if missed.result.outcome == "averaged" and missed.result.plan and not missed.result.plan.format.is_striped:
+            if missed.result.outcome == "averaged" and missed.result.plan and missed.result.plan.format.is_low_rank:
                 self._apply_to_gathered_reference(missed, missed.result.plan)
             else:
                 self._apply_missed([missed])
 
     def _apply_to_gathered_reference(self, missed: MissedRound, agreed: RoundPlan) -> None:
-        """Lets a sharded peer catch up with a group of others, which may use any layout until it has arrived."""
+        """Lets a sharded peer catch up with a group of others, which may use low rank until it has arrived."""
         own = self._codec.planner.references.get(missed.axis)
         if own is not None and own.id == missed.reference_id:
             values, answer = self._gather(missed.axis), self._memory.missed_answers[missed.offset :]

@@ -59,7 +59,7 @@ class GainControl:
         if result.outcome == "averaged" and result.plan is not None and not result.is_only_sender:
             # Fragments of more than two bits count as a round once they cover the model.
             format = result.plan.format
-            self._num_rounds[-1] += 1.0 if format.bits == 2 or not format.is_striped else format.share
+            self._num_rounds[-1] += 1.0 if format.bits == 2 or format.is_low_rank else format.share
             self._mixed_shares[-1] += format.mixed_share
 
     def begin_local_step(self, state: TrainingState, *, num_peers: int, next_round: int) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Hashable, Sequence
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.schedule import axis_of_round
-from ray_gossip.swarm.codec.layouts import LAYOUTS
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.pacing.pacer import Pacer
@@ -104,8 +103,9 @@ class DecisionLog:
 
     def _log_layout(self, axis: int, sent: RoundPlan, agreed: RoundPlan) -> None:
         format, topic = agreed.format, f"layout of axis {axis}"
-        if not format.is_probe and self._changes.needs_line(topic, (format.layout, format.bits, format.share < 1)):
-            state = f"{LAYOUTS[format.layout].__name__}, {format.bits} bits for {format.share:.1%} of the values"
+        if not format.is_probe and self._changes.needs_line(topic, (format.is_low_rank, format.bits, format.share < 1)):
+            layout = "low rank" if format.is_low_rank else "stripes"
+            state = f"{layout}, {format.bits} bits for {format.share:.1%} of the values"
             budgets = f"the group can send {agreed.pace.bit_budget:.3g} bits, and this peer {sent.pace.bit_budget:.3g}"
             self._log_change(topic, state, budgets)
 

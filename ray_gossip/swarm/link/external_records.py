@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ray_gossip.events.records import PeerFinished, PeerLeft, PeerLost, Record, from_json, to_json
-from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.swarm.protocol.members import MAX_PEER_INDEX, MembershipView
 from ray_gossip.swarm.protocol.messages import MalformedMessageError, to_wire, unpack_untrusted
 

@@ -20,7 +20,7 @@ from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.membership import Membership
-from ray_gossip.swarm.protocol.messages import plan_from_wire, plan_to_wire
+from ray_gossip.swarm.protocol.messages import own_plan_from_wire, plan_to_wire
 from ray_gossip.swarm.protocol.round_plan import RoundPlan
 
 # Requests and results travel as plain tuples, because pickle takes longer for a class than for all its values.
@@ -80,7 +80,7 @@ class RoundLink:
     def take_request(self) -> RoundRequest:
         os.eventfd_read(self.request_event)
         plan, *others = pickle.loads(self._request)  # noqa: S301 - from this peer's training process
-        return RoundRequest(_read_plan(plan), *others)
+        return RoundRequest(own_plan_from_wire(plan), *others)
 
     def reply(self, requested_round: int, result: RoundResult | SwarmError, view: ViewUpdate | None) -> None:
         if isinstance(result, SwarmError):
@@ -106,7 +106,7 @@ class RoundLink:
             result, plan, view = pickle.loads(self._result)  # noqa: S301 - from this peer's network process
             if not isinstance(result, SwarmError):
                 result = RoundResult(*result)
-                result.plan = plan and _read_plan(plan)
+                result.plan = plan and own_plan_from_wire(plan)
             if view is not None:
                 pending.on_view(view)
             pending.outcome = result
@@ -151,10 +151,6 @@ class PendingRound:
         if self.outcome is None:
             self._link.receive(self, timeout_s)
         return self.outcome is not None
-
-
-def _read_plan(wire: bytes) -> RoundPlan:
-    return plan_from_wire(memoryview(wire))[0]
 
 
 def _write(memory: memoryview, value: object) -> None:

@@ -269,12 +269,13 @@ class AllReduce:
         inbox = self._poller.inboxes.get(member)
         if inbox is None or (inbox.header.group_id != self._header.group_id and inbox.header.proposal is not None):
             return None  # it may have proposed a larger group before
-        group_id, self._weights[member], proposal, attachment = self._poller.inboxes.pop(member).header
-        if attachment:
-            self.attachments.append(attachment)
-        if group_id != self._header.group_id or (self._equal_weights and self._weights[member] != self._header.weight):
+        header = self._poller.inboxes.pop(member).header
+        self._weights[member] = header.weight
+        if header.attachment:
+            self.attachments.append(header.attachment)
+        if header.group_id != self._header.group_id or (self._equal_weights and header.weight != self._header.weight):
             self._blame(member, Code.BAD_PART)
-        if proposal is not None and member in self._slices.early:
+        if header.proposal is not None and member in self._slices.early:
             inbox.messages.appendleft(inbox.early_part)
         return inbox
 

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.notifier import Notifier
-from ray_gossip.swarm.codec.layouts.stripes import write_blocks
+from ray_gossip.swarm.codec.host_vector import write_blocks
 from ray_gossip.swarm.codec.quantization import has_finite_values
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.link.ipc import FailedDownload

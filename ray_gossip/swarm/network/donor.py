@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.swarm.codec.layouts import add_answer
+from ray_gossip.swarm.codec.host_vector import add_answer
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer

@@ -18,7 +18,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from ray_gossip.swarm.codec.layouts import can_hold
+from ray_gossip.swarm.codec.formats import can_hold
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.network.channel import Channel
 from ray_gossip.swarm.network.download_channels import MIN_CHUNK_BYTES, BadTransferError, DonorChannel

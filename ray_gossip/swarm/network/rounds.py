@@ -26,7 +26,7 @@ from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.mixing.spread import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
 from ray_gossip.swarm.codec.final_values import FinalValues
-from ray_gossip.swarm.codec.layouts import can_hold
+from ray_gossip.swarm.codec.formats import can_hold
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult

@@ -208,7 +208,7 @@ class LagTracker:
             if self.is_taking_mean and not result.is_fetched and self._best.lag_behind(agreed.worth) > max_leap:
                 self._taken_share = 0.0
             self._best = self._best if agreed.worth.lag_behind(self._best) > 0 else agreed.worth
-            self._has_stripes = agreed.format.is_striped
+            self._has_stripes = not agreed.format.is_low_rank
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
 
     def record_round(
@@ -222,11 +222,11 @@ class LagTracker:
         self.record_missed_round(result)
         lost = peer_indices_in_causes(cause for cause in result.causes if cause.code in _OUT_OF_REACH)
         self.time.record_loss(lost)
-        has_failed = result.outcome != "averaged" and Code.SCHEDULED_ALONE not in cause_codes(result.causes)
+        has_failed = result.outcome != "averaged"
         has_stalled = waiting_steps > max(PARTED_MAX_LAG, _SHORT_LAG_ROUNDS * interval_steps)
         if result.num_axes == 1:  # all peers are one group
             self._trainers = result.group
-        else:
+        elif Code.SCHEDULED_ALONE not in cause_codes(result.causes):  # such a round does not show whom it reaches
             self._trainers = (self._peer_index,) if has_failed or has_stalled else None
         if result.outcome == "averaged":
             # If it is outdated so soon after a mean, the other members of that mean are outdated too.
@@ -266,7 +266,7 @@ class LagTracker:
         """An outdated model keeps its own worth until it has got enough of the mean."""
         assert result.plan is not None
         agreed, worth = result.plan.format, result.plan.worth
-        min_share = 0.0 if agreed.is_striped else _MIN_SHARE
+        min_share = _MIN_SHARE if agreed.is_low_rank else 0.0
         if result.is_behind:
             self.time.drop(present=self._view.find_training, winners=result.group if result.num_axes == 1 else ())
             self._taken_share += max(min_share, agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS))
@@ -276,7 +276,8 @@ class LagTracker:
             return  # on a grid, it has met other outdated models
 
         if not result.is_only_sender:  # the model of a listener may still outdate this one
-            is_complete = len(result.group) >= len(self._view.training) and agreed.share == 1 and agreed.is_striped
+            is_whole = agreed.share == 1 and not agreed.is_low_rank
+            is_complete = is_whole and len(result.group) >= len(self._view.training)
             share = max(min_share, agreed.share)
             self.time.record_mean(
                 result.group,

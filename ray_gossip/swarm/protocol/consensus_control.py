@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ray_gossip.mixing import folded, spread_of_sketches
+from ray_gossip.mixing.spread import folded, spread_of_sketches
 from ray_gossip.swarm.protocol.members import MAX_INTERVAL_MULTIPLIER
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import SUMMARY_SKETCH_SIZE, ParameterSummary

@@ -72,7 +72,6 @@ class GradientRounds(Rounds):
     # ---- what the host does ---------------------------------------------------------------------------------------
 
     def begin(self, round: Round) -> None:
-        assert round.plan.gradients.history is not None
         if round.plan.gradients.history != self.history:
             self.skip_to(round.plan.gradients.history)
         self._round, self._plan = round, round.plan
@@ -302,9 +301,10 @@ class GradientRounds(Rounds):
     def _record_history(self, sender: str, proposal: Proposal) -> History | None:
         """Returns the sender's history, or None if the proposal is outdated, or of no member with the same model."""
         member = self._membership.record_of(sender)
-        history = None if proposal.plan is None else proposal.plan.gradients.history
-        if history is None or member is None or member.layout != self._membership.own.layout:
+        if proposal.plan is None or member is None or member.layout != self._membership.own.layout:
             return None
+
+        history = proposal.plan.gradients.history
         known = self._histories.get(sender, history)
         if history < known:
             return None

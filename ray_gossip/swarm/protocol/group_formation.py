@@ -233,7 +233,7 @@ class GroupFormation:
         """Handles the proposal in a header. If the group still `stands` afterwards, `advance` has nothing to do."""
         if sender not in self._remaining or proposal.stage < self.stage:
             return
-        proposal = Proposal(proposal.stage, self._short_ids, *proposal[2:])
+        proposal = Proposal(proposal.stage, self._short_ids, plan=proposal.plan, generation=proposal.generation)
         if proposal.stage == self.stage and group_id != self.scheduled.id:
             # Only a packet names its members, and it sends none unasked if this peer's proposal suits it.
             self.fall_back()

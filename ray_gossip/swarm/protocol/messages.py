@@ -1,22 +1,20 @@
 """The messages between peers, and their serialization.
 
 Parsing checks types, sizes and ranges, builds only plain values, and raises `MalformedMessageError` for anything else.
+The annotations state the ranges. Most messages travel as msgpack. The header of an all-reduce has fields of fixed sizes
+(`packing.py`), because msgpack would take longer than the rest of a small round.
 """
 
 from __future__ import annotations
 
 import functools
-import math
-import struct
 import zlib
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar, get_args
 
 import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
 
-from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.events.causes import Cause
-from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import (
@@ -28,16 +26,8 @@ from ray_gossip.swarm.protocol.members import (
     PeerId,
     SwarmProgress,
 )
-from ray_gossip.swarm.protocol.round_plan import (
-    MAX_LAYOUTS,
-    NO_REFERENCE,
-    ROUND_KINDS,
-    GradientPlan,
-    MessageFormat,
-    PacePlan,
-    RecoveryPlan,
-    RoundPlan,
-)
+from ray_gossip.swarm.protocol.packing import Packer
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE, GradientPlan, RoundPlan, Side
 
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
@@ -52,15 +42,11 @@ _MAX_INT = 2**63  # TensorBoard accepts no larger integers
 _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
-_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdI")
-_PROPOSAL = struct.Struct("<5QIq")  # without its plan
-_PLAN = struct.Struct("<B BIHHdBB?? QQ q? QQQIQ dBdBQId q???")  # aligned for the float32 that follows
-_GRADIENT_PLAN = struct.Struct("<QQq I?? xx")  # follows in a round of gradients
-HEADER_BYTES = _HEADER.size + _PROPOSAL.size + _PLAN.size  # in a standing group, without a sample of updates
 
 _Text = Annotated[str, Field(max_length=1000)]
 _Size = Annotated[int, Field(ge=0)]
 _Axis = Annotated[int, Field(ge=0, lt=MAX_AXES)]
+_Uint32 = Annotated[int, Field(ge=0, lt=2**32)]
 _RoundOrNone = Annotated[int, Field(ge=-1, lt=2**53)]
 
 
@@ -96,7 +82,7 @@ class Ping(NamedTuple):
 class Stage(NamedTuple):
     """One all-reduce within a round. Most rounds have one stage, exact rounds have several. Stages sort by time."""
 
-    round: Annotated[int, Field(ge=-1, lt=2**53)]
+    round: _RoundOrNone
     position: Count = 0
 
 
@@ -152,7 +138,7 @@ def is_question(packet: Packet) -> bool:
 
 
 class _PacketHeader(NamedTuple):
-    digest: int
+    digest: _Uint32
     progress: SwarmProgress
     local_step: Count
     kind: Annotated[int, Field(ge=0, lt=len(_MESSAGE_KINDS))]
@@ -199,6 +185,32 @@ class Header(NamedTuple):
     weight: float
     proposal: Packet | None = None  # a `Proposal` without its list of members, which `group_id` identifies
     attachment: bytes = b""  # a sample of updates (`mixing/update_samples.py`), or with gradients a `StepState`
+
+
+class _HeaderStart(NamedTuple):
+    """Begins a `Header` on the wire. The attachment follows it."""
+
+    group_id: Annotated[bytes, Field(min_length=GROUP_ID_BYTES, max_length=GROUP_ID_BYTES)]
+    weight: Annotated[float, Field(ge=0, allow_inf_nan=False)]
+    attachment_bytes: _Uint32
+
+
+class _StandingProposal(NamedTuple):
+    """Follows the attachment in a standing group."""
+
+    digest: _Uint32
+    progress: SwarmProgress
+    local_step: Count
+    stage: Stage
+    generation: Generation
+    plan: RoundPlan
+
+
+_HEADER_START = Packer(_HeaderStart)
+_STANDING_PROPOSAL = Packer(_StandingProposal, without="plan.gradients")
+_PLAN = Packer(RoundPlan, without="gradients")
+_GRADIENT_PLAN = Packer(GradientPlan)  # follows either of the two in a round of gradients
+HEADER_BYTES = _HEADER_START.size + _STANDING_PROPOSAL.size  # without a sample of updates
 
 
 class AbortMessage(NamedTuple):
@@ -253,6 +265,17 @@ class TransferHeader(NamedTuple):
     basis_bytes: _Size = 0  # see `StateTransfer.basis`
 
 
+class BasisHeader(NamedTuple):
+    """Precedes the blocks of a `BasisSource` in a transfer."""
+
+    num_directions: Count
+    side: Side
+    shape: tuple[_Uint32, _Uint32, _Uint32]
+
+
+BASIS_HEADER = Packer(BasisHeader)
+
+
 class AnswersRequest(NamedTuple):
     """Asks which answers follow a reference. The reply is an `AnswerList`."""
 
@@ -301,87 +324,81 @@ def from_wire(form: type[_Form], wire: bytes) -> _Form:
 
 
 def packet_to_wire(packet: Packet) -> bytes:
-    digest, progress, local_step, message = packet
+    message = packet.message
     is_list = isinstance(message, Records) and len(message.members) > 1
     body = zlib.compress(to_wire(message), 1) if is_list else message  # records have most of their fields in common
-    return to_wire((digest, progress, local_step, _MESSAGE_KINDS.index(type(message)), body))
+    kind = _MESSAGE_KINDS.index(type(message))
+    return to_wire(_PacketHeader(packet.digest, packet.progress, packet.local_step, kind, body))
 
 
 def packet_from_wire(wire: bytes) -> Packet:
     """Parses a packet. Raises MalformedMessageError."""
-    digest, progress, local_step, kind, message = from_wire(_PacketHeader, wire)
-    if isinstance(message, bytes):
+    header = from_wire(_PacketHeader, wire)
+    body = header.message
+    if isinstance(body, bytes):
         try:
-            message = unpack_untrusted(zlib.decompressobj().decompress(message, _MAX_LIST_BYTES))
+            body = unpack_untrusted(zlib.decompressobj().decompress(body, _MAX_LIST_BYTES))
         except zlib.error:
             raise MalformedMessageError("it cannot be decompressed") from None
-    return Packet(digest, progress, local_step, _validate(_MESSAGE_KINDS[kind], message))
+    return Packet(header.digest, header.progress, header.local_step, _validate(_MESSAGE_KINDS[header.kind], body))
 
 
 def header_to_wire(header: Header) -> bytes:
-    """Packs a header by hand, because msgpack and pydantic would take longer than the rest of a small round."""
-    wire = _HEADER.pack(header.group_id, header.weight, len(header.attachment))
-    wire += header.attachment + bytes(-len(header.attachment) % 4)
-    if header.proposal is None:
+    """Returns a multiple of four bytes, so that the float32 of a part that follows are aligned."""
+    attachment, packet = header.attachment, header.proposal
+    wire = _HEADER_START.pack(_HeaderStart(header.group_id, header.weight, len(attachment)))
+    wire += attachment + bytes(-len(attachment) % 4)
+    if packet is None:
         return wire
-    digest, progress, local_step, proposal = header.proposal
+
+    proposal = packet.message
     assert isinstance(proposal, Proposal)
     assert proposal.plan is not None
-    wire += _PROPOSAL.pack(*progress, local_step, *proposal.stage, digest, proposal.generation)
-    return wire + plan_to_wire(proposal.plan)
+    standing = _StandingProposal(
+        packet.digest, packet.progress, packet.local_step, proposal.stage, proposal.generation, proposal.plan
+    )
+    return wire + _STANDING_PROPOSAL.pack(standing) + _gradient_plan_to_wire(proposal.plan)
 
 
 def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     """Returns a header, and the bytes that follow it. Raises MalformedMessageError."""
     try:
-        group_id, weight, size = _HEADER.unpack_from(wire)
-        if not 0 <= weight < math.inf:
-            raise MalformedMessageError("its weight is out of range")
-        attachment, rest = bytes(wire[_HEADER.size :][:size]), wire[_HEADER.size + size + -size % 4 :]
+        start, rest = _HEADER_START.unpack(wire)
+        size = start.attachment_bytes
+        attachment, rest = bytes(rest[:size]), rest[size + -size % 4 :]
         if not rest:
-            return Header(group_id, weight, None, attachment), rest
+            return Header(start.group_id, start.weight, None, attachment), rest
 
-        *counts, digest, generation = _PROPOSAL.unpack_from(rest)
-        plan, rest = plan_from_wire(rest[_PROPOSAL.size :])
-    except (struct.error, IndexError):
-        raise MalformedMessageError("it is no header") from None
-    if not (max(counts) < 2**53 and BUILT_GENERATION <= generation < 2**53 and _is_in_range(plan)):
-        raise MalformedMessageError("a number is out of range")
+        standing, rest = _STANDING_PROPOSAL.unpack(rest)
+        plan, rest = _add_gradient_plan(standing.plan, rest)
+    except ValueError as error:
+        raise MalformedMessageError(f"it is no header: {error}") from None
 
-    latest_round, max_step, local_step, round, position = counts
-    proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
-    packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
-    return Header(group_id, weight, packet, attachment), rest
+    proposal = Proposal(standing.stage, plan=plan, generation=standing.generation)
+    packet = Packet(standing.digest, standing.progress, standing.local_step, proposal)
+    return Header(start.group_id, start.weight, packet, attachment), rest
 
 
 def plan_to_wire(plan: RoundPlan) -> bytes:
-    (kind, *format, moments), reference_id, is_listening, worth, pace, recovery, (history, *gradients) = plan
-    wire = _PLAN.pack(ROUND_KINDS.index(kind), *format, *moments, reference_id, is_listening, *worth, *pace, *recovery)
-    return wire + _GRADIENT_PLAN.pack(*history or History(), *gradients) if kind == "gradients" else wire
+    return _PLAN.pack(plan) + _gradient_plan_to_wire(plan)
 
 
-def plan_from_wire(wire: memoryview) -> tuple[RoundPlan, memoryview]:
-    """Returns a plan, whose ranges are not checked, and the bytes that follow it."""
-    fields, rest = _PLAN.unpack_from(wire), wire[_PLAN.size :]
-    format = MessageFormat._make((ROUND_KINDS[fields[0]], *fields[1:10], fields[10:12]))
-    records = Worth._make(fields[14:19]), PacePlan._make(fields[19:-4]), RecoveryPlan._make(fields[-4:])
-    if format.kind != "gradients":
-        return RoundPlan(format, fields[12], fields[13], *records), rest
-
-    further = _GRADIENT_PLAN.unpack_from(rest)
-    gradients = GradientPlan(History._make(further[:3]), *further[3:])
-    return RoundPlan(format, fields[12], fields[13], *records, gradients), rest[_GRADIENT_PLAN.size :]
+def own_plan_from_wire(wire: bytes) -> RoundPlan:
+    """Returns a plan from this peer's other process. It checks no ranges."""
+    plan, rest = _PLAN.unpack(memoryview(wire), is_trusted=True)
+    return _add_gradient_plan(plan, rest, is_trusted=True)[0] if rest else plan
 
 
-def _is_in_range(plan: RoundPlan) -> bool:
-    """Checks what pydantic checks in a packet."""
-    format, pace, history = plan.format, plan.pace, plan.gradients.history or History()
-    has_stripes = format.first_stripe < MAX_FRAGMENTS >= format.num_stripes > 0 and 0 < format.share <= 1
-    has_counts = max(*format.second_moments, *plan.worth, pace.step, history.trained_ms, history.round) < 2**53
-    has_pace = 0 <= pace.bit_budget <= 32 and 0 <= pace.interval_s < math.inf and 0 <= pace.step_s < math.inf
-    has_pace &= pace.waiting_bits <= 8
-    has_layout = format.layout < MAX_LAYOUTS and format.side < 2
-    return format.bits in BIT_WIDTHS and has_layout and has_stripes and has_counts and has_pace
+def _gradient_plan_to_wire(plan: RoundPlan) -> bytes:
+    return _GRADIENT_PLAN.pack(plan.gradients) if plan.format.kind == "gradients" else b""
+
+
+def _add_gradient_plan(plan: RoundPlan, wire: memoryview, *, is_trusted: bool = False) -> tuple[RoundPlan, memoryview]:
+    """Returns the complete plan, and the bytes that follow it. Raises ValueError."""
+    if plan.format.kind != "gradients":
+        return plan, wire
+    gradients, rest = _GRADIENT_PLAN.unpack(wire, is_trusted=is_trusted)
+    return plan._replace(gradients=gradients), rest
 
 
 def _validate(form: type[_Form], value: Any) -> _Form:

@@ -5,9 +5,7 @@ All members call `decide_round` with the same plans, so they agree without a fur
 
 from __future__ import annotations
 
-import functools
 import hashlib
-import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -86,8 +84,8 @@ def _keep_holders(group: Group) -> Group:
     def rank(candidate: RoundPlan) -> tuple[int, ...]:
         current = [plan for plan in supporters(candidate) if not _is_outdated(plan, best_worth)]
         has_current_sender = any(not plan.is_listening for plan in current)
-        worth = candidate.worth
-        return has_current_sender, len(current), len(supporters(candidate)), *worth[:2], candidate.reference_id
+        support = has_current_sender, len(current), len(supporters(candidate))
+        return *support, candidate.worth.trained_ms, candidate.worth.age, candidate.reference_id
 
     best_worth = find_best([plan.worth for plan in plans])
     best = max(plans, key=rank)
@@ -128,7 +126,7 @@ def _agree_on_plan(group: Group, outdated: Sequence[str]) -> RoundPlan:
     paces = [plan.pace for plan in senders]
     pace = PacePlan(
         bit_budget=min([each.bit_budget for each in paces]),
-        allowed_layouts=functools.reduce(operator.and_, [plan.pace.allowed_layouts for plan in plans]),
+        allows_low_rank=all(plan.pace.allows_low_rank for plan in plans),
         interval_s=min([each.interval_s for each in paces]),
         waiting_bits=min([each.waiting_bits for each in paces]),
         step=max([each.step for each in paces]),
@@ -155,7 +153,7 @@ def _agree_on_format(sent: Sequence[MessageFormat], of_all: Sequence[MessageForm
     has_same_moments = all(each.second_moments == smallest.second_moments for each in sent)
     return smallest._replace(
         kind=max({each.kind for each in of_all}, key=ROUND_KINDS.index),  # it is lasting if any is
-        bits=min([each.bits for each in (of_all if smallest.is_striped else sent)]),
+        bits=min([each.bits for each in (sent if smallest.is_low_rank else of_all)]),
         is_probe=any(each.is_probe for each in sent),
         second_moments=smallest.second_moments if has_same_moments else (0, 0),
     )
@@ -170,7 +168,7 @@ def _find_misfit(group: Group, agreed: MessageFormat, can_hold: Callable[[Messag
         return Code.NEW_REFERENCE
 
     sent = {plan.format for plan in plans if not plan.is_listening}
-    if len({(each.layout, each.side) for each in sent}) > 1:
+    if len({(each.is_low_rank, each.side) for each in sent}) > 1:
         return Code.OTHER_LAYOUT
     has_agreed_stripes = all(each.first_stripe == agreed.first_stripe or each.share == 1 for each in sent)
     return None if has_agreed_stripes and all(map(can_hold, sent)) else Code.NEW_REFERENCE

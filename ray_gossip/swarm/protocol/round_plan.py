@@ -1,6 +1,7 @@
 """The *plan* that each member brings to a round. The plan on which its group agrees describes the mean.
 
-The annotations are the ranges that a plan from another peer must keep; see `messages.py`.
+The annotations are the ranges that a plan from another peer must keep. They also give each field its bytes in a
+header; see `packing.py`.
 """
 
 from __future__ import annotations
@@ -17,9 +18,6 @@ from ray_gossip.swarm.protocol.members import Count
 
 NO_REFERENCE = -1  # the id of a reference that does not exist yet
 MAX_SHORT_COUNT = 2**32 - 1
-STRIPES, LOW_RANK = 0, 1  # the first layouts; see `swarm/codec/layouts/`
-MAX_LAYOUTS = 8
-ONLY_STRIPES = 1 << STRIPES
 
 RoundKind = Literal[
     "weights",  # the members send their parameters in float32
@@ -29,6 +27,7 @@ RoundKind = Literal[
 ]
 ROUND_KINDS: tuple[RoundKind, ...] = get_args(RoundKind)
 
+Side = Annotated[int, Field(ge=0, le=1)]  # low rank takes the rows and the columns of the matrices in turn
 _ShortCount = Annotated[int, Field(ge=0, le=MAX_SHORT_COUNT)]
 _Seconds = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
@@ -43,20 +42,16 @@ class MessageFormat(NamedTuple):
     """What a message or an answer holds. Its blocks form a table of `num_rows` by `num_stripes`."""
 
     kind: RoundKind
-    bits: Annotated[int, AfterValidator(_check_bit_width)]
+    bits: Annotated[int, Field(ge=min(BIT_WIDTHS), le=max(BIT_WIDTHS)), AfterValidator(_check_bit_width)]
     num_rows: _ShortCount
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)] = 0  # of its fragment; 0 if that is everything
     share: Annotated[float, Field(gt=0, le=1)] = 1.0  # its values, relative to the parameters
-    layout: Annotated[int, Field(ge=0, lt=MAX_LAYOUTS)] = STRIPES
-    side: Annotated[int, Field(ge=0, le=1)] = 0  # of a layout that alternates between two forms
+    is_low_rank: bool = False  # each stripe is a direction of all matrices; see `swarm/codec/formats.py`
+    side: Side = 0
     is_probe: bool = False  # it is as small as possible, to measure the latency; see `BitBudget`
     is_sampled: bool = True  # it holds the norm and a sketch of the sender's parameters
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it holds
-
-    @property
-    def is_striped(self) -> bool:
-        return self.layout == STRIPES
 
     @property
     def bits_per_parameter(self) -> float:
@@ -66,11 +61,11 @@ class MessageFormat(NamedTuple):
     @property
     def mixed_share(self) -> float:
         """How much of the model the round mixes."""
-        return mixed_share(self.share, is_low_rank=self.layout == LOW_RANK)
+        return mixed_share(self.share, is_low_rank=self.is_low_rank)
 
     @property
     def rank(self) -> int | None:
-        return self.num_stripes if self.layout == LOW_RANK else None
+        return self.num_stripes if self.is_low_rank else None
 
     @property
     def keeps_residual(self) -> bool:
@@ -82,7 +77,7 @@ class PacePlan(NamedTuple):
     """What a member can afford in the group's next round. The group takes what all can afford."""
 
     bit_budget: Annotated[float, Field(ge=0, le=32)] = 32.0  # for each parameter
-    allowed_layouts: Annotated[int, Field(ge=0, lt=2**MAX_LAYOUTS)] = ONLY_STRIPES  # one bit for each
+    allows_low_rank: bool = False
     interval_s: _Seconds = 0.0  # between its rounds, by which a groupmate knows whether it is too slow for them
     waiting_bits: Annotated[int, Field(ge=0, le=8)] = 0  # of a round for which each step can wait, or 0
     # These three are 0 unless steps wait for slower members; see `swarm/pacing/`.
@@ -103,7 +98,7 @@ class RecoveryPlan(NamedTuple):
 class GradientPlan(NamedTuple):
     """What a member adds in a round of gradients."""
 
-    history: History | None = None  # of its model
+    history: History = History()  # of its model
     trained_ms: _ShortCount = 0  # for its gradients. A group agrees on the sum
     begins_iteration: bool = True  # new members can start with this round; see `ScriptModels`
     is_behind: bool = False  # its gradients belong to a model that it has just replaced

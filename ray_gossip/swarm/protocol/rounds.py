@@ -138,7 +138,7 @@ class Rounds:
         round, formation = self._round, self._formation
         if round is None or formation is None or not round.stands:
             return None
-        proposal = Proposal(formation.stage, (), (), False, round.plan, self._membership.own.generation)
+        proposal = Proposal(formation.stage, plan=round.plan, generation=self._membership.own.generation)
         header = Header(formation.scheduled.id, round.weight_of(weight), self._membership.to_packet(proposal))
         return header, formation.scheduled
 

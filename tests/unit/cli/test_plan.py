@@ -15,16 +15,13 @@ from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
 from ray_gossip.cli.plan.prediction import Conditions, Costs, predict
 from ray_gossip.config import GossipConfig
-from ray_gossip.mixing import (
-    OuterMomentum,
-    average_round,
-    contraction,
-    forecast,
-    schedule,
-    squared_spread,
-    steady_spread,
-)
+from ray_gossip.mixing import schedule
+from ray_gossip.mixing.forecast import forecast
+from ray_gossip.mixing.outer_momentum import OuterMomentum
+from ray_gossip.mixing.simulation import average_round
+from ray_gossip.mixing.spread import squared_spread
 from ray_gossip.telemetry import Observer, RunLog
+from tests.unit.mixing.closed_form import contraction, steady_spread
 from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
 OWN_MODEL = ("--parameters", "1e6")

@@ -8,7 +8,7 @@ import pytest
 from ray_gossip.config import dump, load
 from ray_gossip.driver.preflight import check_configs, check_gossip_settings, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError
-from ray_gossip.mixing import forecast
+from ray_gossip.mixing.forecast import forecast
 from ray_gossip.mixing.own_groups import fit_own_groups
 from tests.unit.swarm.protocol.test_own_groups import CUBE, STAR, TWO_SITES, reached_from, ring
 

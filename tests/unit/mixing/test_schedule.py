@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.own_groups import label_components
-from ray_gossip.mixing import average_round, squared_spread
 from ray_gossip.mixing.forecast import forecast
 from ray_gossip.mixing.schedule import (
     SCHEDULES,
@@ -24,6 +23,8 @@ from ray_gossip.mixing.schedule import (
     is_slow_mixing,
     num_lasting_groups,
 )
+from ray_gossip.mixing.simulation import average_round
+from ray_gossip.mixing.spread import squared_spread
 
 SWARMS = {"num_members": st.integers(1, 60), "group_size": st.integers(1, 12)}
 MOMENTS = {"round": st.integers(0, 500), "seed": st.integers(0, 2**40)}

@@ -44,4 +44,4 @@ def test_log_is_silent_in_a_steady_swarm_and_names_each_change():
     training.run(40)
     changes = log.take_changes()
     assert ("pace", "an interval of 1, without waits") in changes
-    assert any(topic == "layout" and state.startswith("LowRankLayout") for topic, state in changes)
+    assert any(topic == "layout" and state.startswith("low rank") for topic, state in changes)

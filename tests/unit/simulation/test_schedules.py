@@ -30,7 +30,7 @@ def bits_since(training, at_s):
 @simulated
 def test_lasting_groups_send_four_bits_and_random_groups_float32(gossip, bits):
     training = Training([0.5] * 5, size=SIZE, group_size=2, peers_per_node=2, **gossip)
-    training.run(30)  # the first round of each group has two bits
+    training.run(40)  # the first round of each group has two bits
     assert bits_since(training, training.now_s - 15) == {bits}
 
 

@@ -29,18 +29,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.swarm.codec.layouts.tile_batches import Batch, Chunk, ChunkSide, TileBatches
-from ray_gossip.swarm.codec.message_layout import FormatRequest, MessageLayout, SentMessage
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, quantize
-from ray_gossip.swarm.codec.rank_rows import RankRows
-from ray_gossip.swarm.codec.reference import BasisSource, Reference
+from ray_gossip.swarm.codec.quantization import BLOCK, SentMessage, block_bytes, dequantize, quantize
+from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.tiles import TileLayout
-from ray_gossip.swarm.protocol.round_plan import LOW_RANK, MessageFormat, RoundPlan
 
-_MAX_BUDGET = 1.25  # bits for each parameter. Above it, a fragment holds most of the model for less work
 # Noise gives a tile new directions where its answer has too few, and keeps the basis a smooth function of the answer.
 _NOISE = 0.03  # relative to a direction's length; rounding to four bits adds more
 _NOISE_SHIFTS = 2**16 + 1
@@ -51,62 +46,6 @@ _INVERSE_NORM = 1e6  # the same for a row of the inverse factor, which has a hig
 _DROPS_LOW_PART = 1.5 * 2**32  # a float32 of this size is a multiple of 2^9
 _EXPONENT_BITS = 0x7F800000  # of a float32
 _SMALLEST_UNIT = 2.0**-100  # so that no product is denormal
-
-
-class LowRankLayout(MessageLayout):
-    """Each stripe is one direction of all tiles; see `tiles.py`."""
-
-    def __init__(self, rows: RankRows) -> None:
-        super().__init__(rows)
-        self._codec = LowRankCodec(rows.model.tiles, rows.link)
-
-    @staticmethod
-    def is_allowed(gossip: GossipConfig, model: BlockLayout) -> bool:
-        has_matrices = model.tiles.has_mostly_matrices or gossip.fixed_rank > 0
-        return gossip.may_use_low_rank and model.tiles.max_rank > 0 and has_matrices
-
-    @staticmethod
-    def is_wanted(gossip: GossipConfig, previous: RoundPlan | None) -> bool:
-        if previous is None or gossip.fixed_rank:
-            return gossip.fixed_rank > 0
-        if not previous.pace.bit_budget:  # a probe keeps the layout
-            return previous.format.layout == LOW_RANK
-        return previous.pace.bit_budget < _MAX_BUDGET
-
-    @staticmethod
-    def choose_format(gossip: GossipConfig, model: BlockLayout, request: FormatRequest) -> MessageFormat:
-        assert request.reference is not None
-        tiles, side = model.tiles, request.reference.basis.side
-        fitting = round(min(request.budget, _MAX_BUDGET) / LOW_RANK_BITS / tiles.share_per_rank)
-        rank = min(tiles.max_rank, gossip.fixed_rank or max(1, fitting))
-        share = min(1.0, rank * tiles.share_per_rank)
-        return MessageFormat(request.kind, LOW_RANK_BITS, tiles.num_rows(side), rank, share=share, side=side)
-
-    @staticmethod
-    def is_valid(model: BlockLayout, format: MessageFormat) -> bool:
-        has_rows = format.num_rows == model.tiles.num_rows(format.side)
-        return has_rows and not format.first_stripe and format.num_stripes <= model.tiles.max_rank
-
-    def encode(
-        self, parameters: Sequence[Tensor], reference: Reference | None, format: MessageFormat, round: int, out: Tensor
-    ) -> list[Tensor]:
-        assert reference is not None
-        assert reference.values is not None
-        return self._codec.encode(parameters, self._rows.split(reference.values), reference.basis, out=out)
-
-    def apply(
-        self, answer: Tensor, agreed: MessageFormat, reference: Reference | None, sent: SentMessage | None
-    ) -> None:
-        if reference is not None and reference.values is not None:  # or its groups have just ceased to last
-            origins = self._rows.split(reference.values)
-            reference.basis = self._codec.apply(answer, origins, reference.basis, is_probe=agreed.is_probe, sent=sent)
-
-    @staticmethod
-    def add_to_vector(
-        model: BlockLayout, values: Tensor, basis: BasisSource, format: MessageFormat, answer: Tensor
-    ) -> BasisSource:
-        tensors = values.split_with_sizes(model.tensors.sizes)
-        return LowRankCodec(model.tiles, HostLink()).apply(answer, tensors, basis, is_probe=format.is_probe)
 
 
 class LowRankCodec:

@@ -13,8 +13,8 @@ from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
+from ray_gossip.swarm.codec.formats import can_hold
 from ray_gossip.swarm.codec.fused import FusedCodec
-from ray_gossip.swarm.codec.layouts import can_hold
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout, max_message_bytes
 from ray_gossip.swarm.codec.round_memory import count_references

@@ -7,9 +7,8 @@ import pytest
 import torch
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.mixing import OuterMomentum
+from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
-from ray_gossip.swarm.codec.layouts import LAYOUTS
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.sketch import ChangeMeter
@@ -325,7 +324,7 @@ def test_auto_compression_matches_bandwidth_without_losing_rounds(uncompressed_s
 
 
 def test_auto_compression_does_not_quantize_tiny_model():
-    planner = RoundPlanner(GossipConfig(), BlockLayout(1000, 1000), LAYOUTS)
+    planner = RoundPlanner(GossipConfig(), BlockLayout(1000, 1000))
     planner.num_axes = 1
     assert planner.choose(0, RoundConditions(within_s=1e-6)).pace.bit_budget == 32
 

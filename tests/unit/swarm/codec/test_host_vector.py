@@ -5,8 +5,7 @@ import torch
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.swarm.codec import rank_rows
-from ray_gossip.swarm.codec.layouts import add_answer
-from ray_gossip.swarm.codec.layouts.stripes import write_blocks
+from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
 from ray_gossip.swarm.codec.quantization import BLOCK, quantize
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult

@@ -10,7 +10,8 @@ from ray_gossip import config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.state.tensors.host_link import HostLink
-from ray_gossip.swarm.codec.layouts import add_answer, low_rank, tile_batches
+from ray_gossip.swarm.codec.host_vector import add_answer
+from ray_gossip.swarm.codec.layouts import low_rank, tile_batches
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.reference import BasisSource
 from ray_gossip.swarm.codec.tiles import TileLayout
@@ -261,10 +262,10 @@ def test_probe_keeps_the_basis():
 def test_member_that_expects_fragments_costs_one_round_and_no_reference():
     swarm = make_swarm(2, [(256, 512)], uncompressed_steps=SLOW_LINK)
     train(swarm, 12)
-    swarm.peers[0].codec.planner._group_layouts.clear()
+    swarm.peers[0].codec.planner._wants_low_rank.clear()
     assert cause_codes(train(swarm, 1)[0].causes) == {Code.OTHER_LAYOUT}
     (result,) = train(swarm, 1)
-    assert (result.outcome, result.plan.format.is_striped) == ("averaged", False)
+    assert (result.outcome, result.plan.format.is_low_rank) == ("averaged", True)
 
 
 @pytest.mark.parametrize("value", [True, -1, 1001, 2.5, "many", None])

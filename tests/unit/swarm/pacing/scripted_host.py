@@ -3,7 +3,6 @@
 import math
 
 from ray_gossip.config import Config, GossipConfig
-from ray_gossip.swarm.codec.layouts import LAYOUTS
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import Reference
@@ -61,7 +60,7 @@ class ScriptedHost:
 
         CLOCK.host = self.signals = self
         config = Config(gossip=GossipConfig(**gossip))
-        self.planner = RoundPlanner(config.gossip, BlockLayout(10**6, 10**6), LAYOUTS)
+        self.planner = RoundPlanner(config.gossip, BlockLayout(10**6, 10**6))
         self.planner.num_axes, self.planner.references = 1, {0: Reference(1)}
         self.planner.agreed_waiting_bits = lambda round: self.waiting_bits
         self.pacer = Pacer(

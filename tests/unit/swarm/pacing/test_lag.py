@@ -8,7 +8,6 @@ from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.protocol.members import MembershipView
-from ray_gossip.swarm.protocol.round_plan import LOW_RANK, STRIPES
 from tests.unit.members import LASTING_PLAN, WEIGHTS_PLAN, change_plan, member
 
 
@@ -170,7 +169,7 @@ def test_outdated_peer_reports_its_training_since_it_lost_the_others():
 def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
     tracker, plan = (
         new_tracker(),
-        change_plan(LASTING_PLAN, worth=Worth(age=140), layout=LOW_RANK if is_low_rank else STRIPES),
+        change_plan(LASTING_PLAN, worth=Worth(age=140), is_low_rank=is_low_rank),
     )
     tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
     assert not tracker.is_outdated(100)  # it is only slow
@@ -194,6 +193,6 @@ def test_second_reference_suffices_unless_the_others_have_trained_long_without_a
     """One round of low rank brings little of that training into the reference. Seed 8019 of the search lost it."""
     tracker = new_tracker()
     for age in (200, 200 + leap):
-        record(tracker, is_behind=True, age=age, layout=LOW_RANK, share=0.03)
+        record(tracker, is_behind=True, age=age, is_low_rank=True, share=0.03)
         tracker.record_taken_reference(Worth(age=age), 100)
     assert tracker.is_taking_mean != counts

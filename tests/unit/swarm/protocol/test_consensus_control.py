@@ -6,8 +6,9 @@ import math
 import numpy as np
 import pytest
 
-from ray_gossip.mixing import Sketch, average_round, consensus_distance, folded
 from ray_gossip.mixing.schedule import groups_for_round
+from ray_gossip.mixing.simulation import average_round
+from ray_gossip.mixing.spread import Sketch, consensus_distance, folded
 from ray_gossip.swarm.protocol.consensus_control import (
     ConsensusDistance,
     IntervalController,

@@ -9,7 +9,7 @@ from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES
 from ray_gossip.swarm.protocol.round_decision import decide_round
-from ray_gossip.swarm.protocol.round_plan import LOW_RANK, NO_REFERENCE
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 from tests.unit.members import LASTING_PLAN, change_plan
 
 
@@ -88,7 +88,7 @@ NEW_REFERENCE = (Cause(Code.NEW_REFERENCE),)
         pytest.param([plan(1), plan(1), plan(2)], {"min_size": 3}, (), id="too few holders"),
         pytest.param([plan(1, is_returning=True)] * 2, {"absent": MET}, (Cause(Code.CATCHING_UP),), id="some return"),
         pytest.param([plan(1, is_returning=True)] * 2, {}, None, id="all return"),
-        pytest.param([plan(1), plan(1, layout=LOW_RANK)], {}, (Cause(Code.OTHER_LAYOUT),), id="two layouts"),
+        pytest.param([plan(1), plan(1, is_low_rank=True)], {}, (Cause(Code.OTHER_LAYOUT),), id="two layouts"),
         pytest.param([plan(1, share=0.5, first_stripe=each) for each in (0, 1)], {}, NEW_REFERENCE, id="two fragments"),
         pytest.param([plan(1)] * 2, {"can_hold": lambda format: False}, NEW_REFERENCE, id="another model"),
     ],

@@ -22,17 +22,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
-FailureMode = Literal["regroup", "rest", "void", "slice"]
-"""How a round handles members that fail, each independently with the same probability.
-
-regroup: the survivors form new random groups of at least M. rest: the rest of each group continues. void: a group with
-a failure averages nothing. slice: the slice that a failed member should reduce stays unchanged, and the other slices
-are averaged over the survivors.
-"""
+from ray_gossip.mixing.simulation import FailureMode
 
 _Matrix = Sequence[Sequence[float]]
 
@@ -56,15 +50,6 @@ def grid_contraction(radices: Sequence[int], num_rounds: int) -> float:
     """
     num_peers = math.prod(radices)
     return contraction(num_peers, num_peers / math.prod(radices[:num_rounds]))
-
-
-def ring_contraction(num_peers: int) -> float:
-    """Returns the contraction of a fixed ring with weights 1/3: its squared second eigenvalue, 1 - O(1/N^2).
-
-    References:
-        Lian et al., D-PSGD, https://arxiv.org/abs/1705.09056.
-    """
-    return ((1 + 2 * math.cos(2 * math.pi / num_peers)) / 3) ** 2
 
 
 def contraction_with_failures(
@@ -133,11 +118,6 @@ def steady_spread(injected: float, contraction: float) -> SteadySpread:
     """Returns S / (1 - lambda) before a round and lambda times that after it. With overlap, `before` always holds."""
     before = injected / (1 - contraction)
     return SteadySpread(before=before, after=contraction * before)
-
-
-def bytes_per_round(model_bytes: float, group_size: int) -> float:
-    """Returns the bytes that a peer sends, and receives, in one all-reduce: 2 (M - 1) / M times the model."""
-    return 2 * (group_size - 1) / group_size * model_bytes
 
 
 def _within_group_spread_fraction(num_peers: int, num_groups: float) -> float:
