@@ -108,7 +108,7 @@ class LagTracker:
         """Returns whether the model is so outdated that even its group's reference is better."""
         if not self.is_outdated(local_step):
             return False
-        if not self._has_stripes and self._taken_share < _REFERENCE_SHARE:  # other layouts never reach most of it
+        if not self._has_stripes and self._taken_share < _REFERENCE_SHARE:  # low rank never reaches most of it
             return True
         return self.worth(local_step).lag_behind(self._best) > _MAX_LAG_STEPS
 

@@ -247,9 +247,9 @@ def test_plan_names_settings_without_effect(capsys):
         ({}, 4.2, 2, 1, 1),  # the scales do not fit
         ({}, 2.25 / 4, 2, 1 / 4, 1),
         ({}, 2.25 / 64, 2, 1 / 16, 4),  # a fragment may take twice as long as the smallest one
-        ({"schedule": "random"}, 16.25 / 4, 16, 1 / 4, 1),
+        ({"schedule": "random"}, 32.5 / 4, 32, 1 / 4, 1),
         ({"compression": "4bit"}, 33, 4, 1, 1),
-        ({"compression": "4bit", "schedule": "random"}, 33, 16, 1 / 4, 1),
+        ({"compression": "4bit", "schedule": "random"}, 33, 32, 1 / 8, 1),
     ],
 )
 def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits, share, steps):

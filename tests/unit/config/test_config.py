@@ -302,7 +302,6 @@ def test_standalone_peer_config_can_be_reloaded(words, tmp_path):
 @pytest.mark.parametrize(
     ("override", "ending"),
     [
-        ("gossip.compression=int8", "write one of auto, none, 8bit, 4bit, 2bit"),
         ("gossip.compression=false", "got false; write one of auto, none, 8bit, 4bit, 2bit"),
         ("data.augment=off", "got false; write one of auto, none, standard, resized_crop"),
         ("gossip.group_size=true", "does not take true or false, got true"),
@@ -312,6 +311,11 @@ def test_boolean_for_key_with_choices_lists_them(override, ending):
     with pytest.raises(ConfigError) as error:
         load(None, [override])
     assert str(error.value).endswith(ending)
+
+
+def test_unknown_compression_lists_the_choices():
+    with pytest.raises(ConfigError, match="should be 'auto', 'none', '8bit', '4bit' or '2bit'"):
+        load(None, ["gossip.compression=int8"])
 
 
 @pytest.mark.parametrize("setting", ["gossip.robust=clip", "gossip.schedule=hivemind"])

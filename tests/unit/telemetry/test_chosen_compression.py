@@ -66,7 +66,7 @@ def test_run_without_quantized_rounds_shows_no_bits(tmp_path):
 def test_warns_once_about_setting_that_disables_compression(overrides, obstacle, capsys):
     config = load(None, overrides)
     notices = unused_setting_notices(config)
-    assert [f"does not compress with {obstacle};" in notice for notice in notices] == [True] * bool(obstacle)
+    assert [f"does not compress with {obstacle}" in notice for notice in notices] == [True] * bool(obstacle)
     StderrReporter(config, peer_index=0)  # a loop without a driver
     lines = capsys.readouterr().err.splitlines()
     assert lines == [f"ray_gossip: [side_effect] {notice}" for notice in notices]

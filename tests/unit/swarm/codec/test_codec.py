@@ -11,6 +11,7 @@ from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.joining.averaging_state import split_stored_vector
 from tests.unit.swarm.codec.local_swarm import LocalPeer, LocalSwarm
@@ -327,6 +328,16 @@ def test_auto_compression_does_not_quantize_tiny_model():
     planner = RoundPlanner(GossipConfig(), BlockLayout(1000, 1000))
     planner.num_axes = 1
     assert planner.choose(0, RoundConditions(within_s=1e-6)).pace.bit_budget == 32
+
+
+def test_rounds_across_nodes_get_more_time_to_build_their_reference():
+    planner, shares = RoundPlanner(GossipConfig(schedule="local"), BlockLayout(2**20, 2**20)), {}
+    planner.num_axes = 2
+    for round in range(12):
+        plan = planner.choose(round, RoundConditions(within_s=1.0))
+        shares[round] = plan.format.share
+        planner.end_round(RoundResult(round=round, outcome="averaged", plan=plan, allreduce_s=7 * plan.format.share))
+    assert (shares[2], shares[11]) == (1 / 8, 1 / 2)  # the third round of each axis
 
 
 def test_auto_compression_adapts_to_changing_bandwidth():

@@ -131,8 +131,13 @@ def test_time_counts_once_for_each_member_that_is_reached():
     training.train(1)
     assert training.train(10) == 5
 
-    for round, (cause, seconds) in enumerate([(Cause(Code.SILENT, peer_index=4), 1), (Cause(Code.SCHEDULED_ALONE), 4)]):
-        result = RoundResult(round=round, outcome="alone", causes=(cause,))
+    silent, scheduled_alone = Cause(Code.SILENT, peer_index=4), Cause(Code.SCHEDULED_ALONE)
+    results = [
+        (RoundResult(round=0, outcome="alone", causes=(silent,)), 1),
+        (RoundResult(round=1, outcome="alone", causes=(scheduled_alone,)), 1),  # it has still reached nobody
+        (RoundResult(round=2, outcome="averaged", group=(0, 1), plan=LASTING_PLAN), 4),
+    ]
+    for result, seconds in results:
         training.tracker.record_round(result, local_step=training.local_step, interval_steps=1)
         assert training.train(10) == seconds
     training.tracker.record_members(view_of("ABC"))
