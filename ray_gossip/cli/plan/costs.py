@@ -168,7 +168,7 @@ def _prepare_round(
     model: torch.nn.Module, bits: int, *, num_fragments: int = 1, rank: int = 0, is_fused: bool = True
 ) -> Callable[[], None]:
     """Returns a function that encodes and applies a round, and waits for the device."""
-    compression = {32: "none", 16: "fp16"}.get(bits, f"{bits}bit")
+    compression = "none" if bits == 32 else f"{bits}bit"
     options = {"compression": compression, "fragments": num_fragments, "low_rank": rank or False}
     gossip = GossipConfig.model_validate(options)
     state = LoopState(model, averaged := ModelState(model))
@@ -176,7 +176,7 @@ def _prepare_round(
     link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial)
     layout = BlockLayout.from_shape(StateShape.from_model_state(averaged), num_fragments)
     codec = FusedCodec(gossip, layout) if is_fused else Codec(gossip, layout)
-    codec.start(memory.snapshot, num_axes=int(gossip.has_moving_references), is_shared=True)
+    codec.start(memory.snapshot, num_axes=int(gossip.is_quantized), is_shared=True)
     codec.move_to(link)
 
     def run_round() -> None:
@@ -219,7 +219,7 @@ def _measure_mean_s(bits: int) -> float:
     task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=[(slice(0, MAX_STRIPES), slice(0, MAX_STRIPES))])
     if bits < 32:
         task = task._replace(residual=values[0].zero_().numpy())
-    return _time_shortest(lambda: average(task, parts, [answer])) / _CPU_VALUES
+    return _time_shortest(lambda: average(task, parts, answer)) / _CPU_VALUES
 
 
 def _time_shortest(work: Callable[[], object], num_tries: int = _NUM_TRIES) -> float:

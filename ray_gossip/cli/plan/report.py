@@ -13,8 +13,9 @@ from ray_gossip.cli.plan.prediction import MIN_ROUND_S, Conditions, Prediction, 
 from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
-from ray_gossip.mixing import MOST_SIMULATED, schedule
+from ray_gossip.mixing import schedule
 from ray_gossip.mixing.bit_budget import mixed_share
+from ray_gossip.mixing.forecast import MOST_SIMULATED
 from ray_gossip.system.storage import open_atomic, reraise_as_config_error
 from ray_gossip.telemetry import read_run_config
 from ray_gossip.telemetry.outputs.status_text import format_compression
@@ -304,7 +305,7 @@ def _compression_warning_lines(gossip: GossipConfig, yours: Prediction, conditio
             if gossip.schedule == "grid"
             else "set gossip.schedule=grid"
         )
-        yield f"groups that change in every round cannot send fewer than {yours.bits} bits, only fragments: {fix}"
+        yield f"groups that change in every round send float32, and so only fragments: {fix}"
     elif not gossip.has_fixed_bits and yours.fragment_share < 1:
         sent = format_compression(yours.bits, yours.fragment_share, yours.low_rank)
         yield (

@@ -15,7 +15,7 @@ import functools
 import itertools
 import math
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,8 +24,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
-from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS, MAX_STRIPES, MOMENT_PARTS
+from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.kernel_cache import CACHE
@@ -168,11 +168,6 @@ def add_residual(gradients: Tensor, residual: Tensor, bits: int) -> None:
     gradients.add_(residual.where((errors < limits).logical_and_(is_usual), 0))
 
 
-def decode_change(answer: Tensor, agreed: MessageFormat, sent: Tensor, sent_bits: int) -> Tensor:
-    """Returns the group's mean minus what this peer has sent. A relative answer is that difference already."""
-    return answer if agreed.is_relative else answer - dequantize(sent, sent_bits)
-
-
 def compute_reference_id(*parts: Tensor) -> int:
     """Returns a number that is equal for equal bits of a float32 vector in host memory, however it is cut."""
     return functools.reduce(lambda before, part: zlib.crc32(part.numpy().data, before), parts, 0)
@@ -211,6 +206,17 @@ class Message(NamedTuple):
     others: Tensor  # float32: the rest of the state, such as running statistics
     blocks: Tensor  # uint8 [rows, stripes of the fragment, block_bytes]
     second_moments: Tensor  # bfloat16, which has the range of float32
+
+
+class SentMessage(NamedTuple):
+    """What a member needs to move its parameters by an answer."""
+
+    parameters: Sequence[Tensor]
+    format: MessageFormat
+    blocks: Tensor
+    alpha: float
+    # Changes a move in place, given its rows and stripes. Only stripes get it, for outer momentum.
+    adjust: Callable[[Tensor, tuple[slice, slice]], None] | None = None
 
 
 class BlockLayout:
@@ -316,7 +322,7 @@ class BlockLayout:
 
 
 class BlockSketch:
-    """A count sketch like `mixing.Sketch` that runs on any device, and reads an even sample of a large model's blocks.
+    """A count sketch like `Sketch` that runs on any device, and reads an even sample of a large model's blocks.
 
     The network process can afford to decode that sample, and so knows how a round changes the sketch.
 

@@ -15,16 +15,13 @@ from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
 from ray_gossip.cli.plan.prediction import Conditions, Costs, predict
 from ray_gossip.config import GossipConfig
-from ray_gossip.mixing import (
-    OuterMomentum,
-    average_round,
-    contraction,
-    forecast,
-    schedule,
-    squared_spread,
-    steady_spread,
-)
+from ray_gossip.mixing import schedule
+from ray_gossip.mixing.forecast import forecast
+from ray_gossip.mixing.outer_momentum import OuterMomentum
+from ray_gossip.mixing.simulation import average_round
+from ray_gossip.mixing.spread import squared_spread
 from ray_gossip.telemetry import Observer, RunLog
+from tests.unit.mixing.closed_form import contraction, steady_spread
 from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
 OWN_MODEL = ("--parameters", "1e6")
@@ -142,7 +139,7 @@ def test_non_iid_data_increases_forecast_consensus_distance(schedule):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1 + 16.25 / 32), ("int8", 1 + 8.25 / 32)])
+@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("8bit", 1 + 8.25 / 32)])
 def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, capsys):
     words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
     assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
@@ -250,9 +247,9 @@ def test_plan_names_settings_without_effect(capsys):
         ({}, 4.2, 2, 1, 1),  # the scales do not fit
         ({}, 2.25 / 4, 2, 1 / 4, 1),
         ({}, 2.25 / 64, 2, 1 / 16, 4),  # a fragment may take twice as long as the smallest one
-        ({"schedule": "random"}, 16.25 / 4, 16, 1 / 4, 1),
+        ({"schedule": "random"}, 32.5 / 4, 32, 1 / 4, 1),
         ({"compression": "4bit"}, 33, 4, 1, 1),
-        ({"compression": "4bit", "schedule": "random"}, 33, 16, 1 / 4, 1),
+        ({"compression": "4bit", "schedule": "random"}, 33, 32, 1 / 8, 1),
     ],
 )
 def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits, share, steps):
@@ -313,7 +310,7 @@ def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("compression", ["auto", "2bit", "none", "fp16", "int8"])
+@pytest.mark.parametrize("compression", ["auto", "2bit", "8bit", "none"])
 def test_costs_are_measured_for_every_width(compression):
     costs = measure_costs(GossipConfig(compression=compression), has_gpu=False)
     assert costs.source.startswith("measured here")

@@ -13,8 +13,8 @@ from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
+from ray_gossip.swarm.codec.formats import can_hold
 from ray_gossip.swarm.codec.fused import FusedCodec
-from ray_gossip.swarm.codec.layouts import can_hold
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout, max_message_bytes
 from ray_gossip.swarm.codec.round_memory import count_references
@@ -153,8 +153,6 @@ class LocalSwarm:
             all_reduce(slices, {name: weights[int(name)] if weights else 1.0 for name in peers})
             for name, peer in peers.items():
                 assert slices[name].is_finite
-                if len(peers) == len(self.peers):
-                    agreed = peer.slicer.name_common_reference(agreed)
                 if int(name) not in failing:
                     peer.slicer.finish(agreed.format, num_axes=num_axes)
         return RoundResult(
@@ -182,6 +180,6 @@ def all_reduce(slices, weights):
         for index in range(len(own.chunks[owner])):
             parts = {name: each.part(owner, index) for name, each in others.items() if name in own.part_bits}
             parts = {name: own.split_part(name, index, part) for name, part in parts.items()}
-            means = own.average(index, parts, weights)
-            for name, each in others.items():
-                each.store_mean(owner, index, each.split_mean(owner, index, means[name]))
+            mean = own.average(index, parts, weights)
+            for each in others.values():
+                each.store_mean(owner, index, each.split_mean(owner, index, mean))

@@ -8,7 +8,6 @@ from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.protocol.members import MembershipView
-from ray_gossip.swarm.protocol.round_plan import LOW_RANK, STRIPES
 from tests.unit.members import LASTING_PLAN, WEIGHTS_PLAN, change_plan, member
 
 
@@ -132,8 +131,13 @@ def test_time_counts_once_for_each_member_that_is_reached():
     training.train(1)
     assert training.train(10) == 5
 
-    for round, (cause, seconds) in enumerate([(Cause(Code.SILENT, peer_index=4), 1), (Cause(Code.SCHEDULED_ALONE), 4)]):
-        result = RoundResult(round=round, outcome="alone", causes=(cause,))
+    silent, scheduled_alone = Cause(Code.SILENT, peer_index=4), Cause(Code.SCHEDULED_ALONE)
+    results = [
+        (RoundResult(round=0, outcome="alone", causes=(silent,)), 1),
+        (RoundResult(round=1, outcome="alone", causes=(scheduled_alone,)), 1),  # it has still reached nobody
+        (RoundResult(round=2, outcome="averaged", group=(0, 1), plan=LASTING_PLAN), 4),
+    ]
+    for result, seconds in results:
         training.tracker.record_round(result, local_step=training.local_step, interval_steps=1)
         assert training.train(10) == seconds
     training.tracker.record_members(view_of("ABC"))
@@ -170,7 +174,7 @@ def test_outdated_peer_reports_its_training_since_it_lost_the_others():
 def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
     tracker, plan = (
         new_tracker(),
-        change_plan(LASTING_PLAN, worth=Worth(age=140), layout=LOW_RANK if is_low_rank else STRIPES),
+        change_plan(LASTING_PLAN, worth=Worth(age=140), is_low_rank=is_low_rank),
     )
     tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
     assert not tracker.is_outdated(100)  # it is only slow
@@ -194,6 +198,6 @@ def test_second_reference_suffices_unless_the_others_have_trained_long_without_a
     """One round of low rank brings little of that training into the reference. Seed 8019 of the search lost it."""
     tracker = new_tracker()
     for age in (200, 200 + leap):
-        record(tracker, is_behind=True, age=age, layout=LOW_RANK, share=0.03)
+        record(tracker, is_behind=True, age=age, is_low_rank=True, share=0.03)
         tracker.record_taken_reference(Worth(age=age), 100)
     assert tracker.is_taking_mean != counts

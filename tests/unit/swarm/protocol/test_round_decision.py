@@ -9,7 +9,7 @@ from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES
 from ray_gossip.swarm.protocol.round_decision import decide_round
-from ray_gossip.swarm.protocol.round_plan import LOW_RANK, NO_REFERENCE
+from ray_gossip.swarm.protocol.round_plan import NO_REFERENCE
 from tests.unit.members import LASTING_PLAN, change_plan
 
 
@@ -46,7 +46,7 @@ def decide(plans, *, can_hold=lambda format: True, **options):
         pytest.param([plan(1), plan(1), plan(2, asks_to_rebuild=True)], "ABC", id="one cannot catch up"),
         pytest.param([plan(1, bits=32)] * 2 + [plan(2)], "ABC", id="still building"),
         pytest.param([plan(1, bit_budget=32)] * 2 + [plan(2)], "AB", id="fast link"),
-        pytest.param([plan(each, kind="common") for each in (1, 1, 2)], "ABC", id="groups that change"),
+        pytest.param([plan(each, kind="weights") for each in (1, 1, 2)], "ABC", id="groups that change"),
     ],
 )
 def test_members_without_the_best_reference_catch_up(plans, holders):
@@ -88,7 +88,7 @@ NEW_REFERENCE = (Cause(Code.NEW_REFERENCE),)
         pytest.param([plan(1), plan(1), plan(2)], {"min_size": 3}, (), id="too few holders"),
         pytest.param([plan(1, is_returning=True)] * 2, {"absent": MET}, (Cause(Code.CATCHING_UP),), id="some return"),
         pytest.param([plan(1, is_returning=True)] * 2, {}, None, id="all return"),
-        pytest.param([plan(1), plan(1, layout=LOW_RANK)], {}, (Cause(Code.OTHER_LAYOUT),), id="two layouts"),
+        pytest.param([plan(1), plan(1, is_low_rank=True)], {}, (Cause(Code.OTHER_LAYOUT),), id="two layouts"),
         pytest.param([plan(1, share=0.5, first_stripe=each) for each in (0, 1)], {}, NEW_REFERENCE, id="two fragments"),
         pytest.param([plan(1)] * 2, {"can_hold": lambda format: False}, NEW_REFERENCE, id="another model"),
     ],
@@ -102,7 +102,7 @@ def test_group_takes_the_bit_budget_of_its_slowest_link():
 
 
 @pytest.mark.parametrize(
-    ("kind", "num_back_soon", "averages"), [("lasting", 1, True), ("lasting", 2, False), ("common", 2, True)]
+    ("kind", "num_back_soon", "averages"), [("lasting", 1, True), ("lasting", 2, False), ("weights", 2, True)]
 )
 def test_lasting_group_does_not_average_without_two_live_members(kind, num_back_soon, averages):
     group = Group(bytes(GROUP_ID_BYTES), tuple("AB"), dict.fromkeys("AB", plan(1, kind=kind)), num_back_soon)
