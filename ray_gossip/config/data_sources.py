@@ -111,7 +111,7 @@ DATA_SOURCES = {
     "text": DataSource(
         summary=(
             "the bytes of your own text files; its `args` are path (a file, a folder, a pattern with *, or a list of "
-            "these), length (32 bytes in a sample), and encoding (of files that are not Unicode; unset: it is guessed)"
+            "these), length (32 bytes in a sample), and encoding (of all files, such as cp1252; unset: UTF-8)"
         ),
         args=("path", "length", "encoding"),
         file_format="text",

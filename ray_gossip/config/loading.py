@@ -34,7 +34,7 @@ from ray_gossip.config.schema import AnyConfig, Config, parse
 from ray_gossip.config.section import BUILT_IN_ARGS
 from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_secrets_for_printing
 from ray_gossip.migrations import FORMAT
-from ray_gossip.migrations.configs import is_stored_config, shows_format_9, upgrade_config
+from ray_gossip.migrations.configs import ConfigFile, is_stored_config, upgrade_config
 from ray_gossip.system.storage import is_ray_job, is_uri
 
 # (section, key, alternative): overriding the key removes its alternative.
@@ -415,7 +415,7 @@ def to_config(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
 
 def _tree_of_mapping(source: Mapping[str, Any]) -> Tree:
     """A script may have read a run's config.yaml by itself."""
-    return upgrade_config(source) if is_stored_config(source) else dict(source)
+    return upgrade_config(source, ConfigFile()) if is_stored_config(source) else dict(source)
 
 
 def with_absolute_paths(config: AnyConfig) -> AnyConfig:
@@ -521,10 +521,10 @@ def parse_config_text(content: bytes, *, called: str) -> Tree:
     return tree
 
 
-def read_config(content: bytes, *, called: str, folder: Path | None = None) -> Tree:
-    """Does the same, and upgrades them to today's format. `folder` is that of the file, if it is local."""
+def read_config(content: bytes, *, called: str, place: str | None = None) -> Tree:
+    """Does the same, and upgrades them to today's format. `place` is the folder or URI of the file."""
     tree = parse_config_text(content, called=called)
-    return upgrade_config(tree, called=called, is_format_9=shows_format_9(content, folder))
+    return upgrade_config(tree, ConfigFile(called, content, place))
 
 
 def _read_config_file(path: Path) -> Tree:
@@ -537,7 +537,7 @@ def _read_config_file(path: Path) -> Tree:
         raise ConfigError(f"{path} is a folder, not a config file; use --run-dir for the folder of a run") from None
     except (OSError, ValueError) as error:  # ValueError: the path contains a NUL
         raise ConfigError(f"cannot read the config file {path}: {getattr(error, 'strerror', error)}") from None
-    return read_config(content, called=str(path), folder=path.parent)
+    return read_config(content, called=str(path), place=str(path.absolute().parent))
 
 
 def _parse_override(override: str) -> Tree:

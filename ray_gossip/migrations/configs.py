@@ -14,12 +14,14 @@ from collections.abc import Mapping
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.errors import DataError, to_masked_printable_line
 from ray_gossip.events.notice_codes import is_silenced, with_code
 from ray_gossip.migrations import check_format
+from ray_gossip.system import storage
 from ray_gossip.system.screen import failsafe_stream
+from ray_gossip.system.text_files import list_files
 
 Settings = dict[str, Any]  # by dotted key
 
@@ -29,6 +31,7 @@ _REMOVED_KEYS = {  # with their last defaults
     "data.dirichlet_balance": True,
 }
 _REMOVED_VALUES = [("gossip.equal_steps", "if_auto")]
+_BEGINNING_BYTES = 4_000_000  # holds a summary, and the notices of a run's start
 _REMOVED_NOTICE_CODES = ("saved_password", "no_checkpoints")
 _FUNCTIONS_OF_GPT_FILE = {"gpt:GPT": "ray_gossip.models.gpt:GPT", "gpt:load_text": "ray_gossip.data.text:load_text"}
 
@@ -40,18 +43,30 @@ _KEYS_OF_ALL_FORMATS = (
 PLAIN_MEAN = {"gossip.rescale": False, "gossip.average_second_moments": False}  # suits an earlier learning rate
 
 
-def upgrade_config(tree: Mapping[str, Any], *, called: str = "the config", is_format_9: bool = False) -> dict[str, Any]:
+class ConfigFile(NamedTuple):
+    """The file from which a config was read. Its comments and the files beside it tell what some formats have meant."""
+
+    name: str = "the config"  # for messages
+    content: bytes = b""
+    place: str | None = None  # its folder or URI
+
+    def read_beginning_of(self, name: str) -> bytes:
+        """Returns the beginning of a file beside it, or nothing if that cannot be read."""
+        if self.place is not None:
+            with contextlib.suppress(OSError), storage.open_for_reading(self.place, name) as file:
+                return file.read(_BEGINNING_BYTES)
+        return b""
+
+
+def upgrade_config(tree: Mapping[str, Any], file: ConfigFile) -> dict[str, Any]:
     """Returns the nested dicts of a config file in today's form, without `format`.
 
     Says on stderr which removed settings it has replaced.
 
-    Args:
-        is_format_9: see `shows_format_9`.
-
     Raises:
         FormatError: it is of a later version.
     """
-    check_format(tree, called=called)
+    check_format(tree, called=file.name)
     upgraded = {name: dict(each) if isinstance(each, dict) else each for name, each in tree.items() if name != "format"}
     if isinstance(silence := tree.get("silence"), list):
         upgraded["silence"] = [code for code in silence if code not in _REMOVED_NOTICE_CODES]
@@ -59,7 +74,7 @@ def upgrade_config(tree: Mapping[str, Any], *, called: str = "the config", is_fo
     stored = _settings_of(tree)
     settings = dict(stored)
     if "format" not in tree and is_stored_config(tree):
-        settings |= _settings_before_format_10(stored, is_format_9=is_format_9 or "data.holdout" in stored)
+        settings |= _settings_before_format_10(stored, file)
     settings = replace_removed_settings(settings, silence=silence if isinstance(silence, list) else ())
 
     for key in stored.keys() - settings.keys():
@@ -75,18 +90,6 @@ def upgrade_config(tree: Mapping[str, Any], *, called: str = "the config", is_fo
 def is_stored_config(tree: Mapping[str, Any]) -> bool:
     """Returns whether a run or a sweep has written these nested dicts, and not a user."""
     return "format" in tree or _settings_of(tree).keys() >= {*_KEYS_OF_ALL_FORMATS}
-
-
-def shows_format_9(content: bytes, folder: Path | None = None) -> bool:
-    """Returns whether a config file, or the summary in its folder, shows that format.
-
-    Its only new key is in the section `data`, which a run of a user's loop leaves out.
-    """
-    if content.startswith(b"# format: 9"):
-        return True
-    with contextlib.suppress(OSError):
-        return folder is not None and b'\n  "dropped_s"' in (folder / "summary.json").read_bytes()
-    return False
 
 
 def replace_removed_settings(
@@ -159,7 +162,7 @@ def _settings_of(tree: Mapping[str, Any]) -> Settings:
     return {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
 
 
-def _settings_before_format_10(stored: Settings, *, is_format_9: bool) -> Settings:
+def _settings_before_format_10(stored: Settings, file: ConfigFile) -> Settings:
     """Returns the settings that keep a run's behaviour, for the keys that its version lacked or read otherwise."""
     settings: Settings = {key: value for key, value in PLAIN_MEAN.items() if key not in stored}
 
@@ -189,9 +192,34 @@ def _settings_before_format_10(stored: Settings, *, is_format_9: bool) -> Settin
         settings |= _settings_before_low_rank(stored)
 
     # Format 9: a minimum of 2 is no longer the default, but a quorum for averaged gradients.
-    if not is_format_9 and stored.get("gossip.min_group_size") == 2:
+    if stored.get("gossip.min_group_size") == 2 and not _is_format_9(stored, file):
         settings["gossip.min_group_size"] = None
+
+    # Format 10: the encoding of a text is no longer guessed.
+    args = stored.get("data.args")
+    is_text = stored.get("data.name") == "text" or stored.get("data.factory") == "gpt:load_text"
+    if is_text and isinstance(args, dict) and not args.get("encoding") and (guess := _guessed_encoding(args, file)):
+        settings["data.args"] = args | {"encoding": guess}
     return settings
+
+
+def _is_format_9(stored: Settings, file: ConfigFile) -> bool:
+    """That format has only one new key, in the section `data`, which the run of a user's loop leaves out."""
+    if "data.holdout" in stored or file.content.startswith(b"# format: 9"):
+        return True
+    return b'\n  "dropped_s"' in file.read_beginning_of("summary.json")
+
+
+def _guessed_encoding(args: Mapping[str, Any], file: ConfigFile) -> str | None:
+    """Returns the code page that a notice of the run names, or else the wide form of Unicode of its first file."""
+    for log in ("events.jsonl", "trial-001/events.jsonl"):
+        if found := re.search(rb" as ([\w-]+), which is a guess", file.read_beginning_of(log)):
+            return found[1].decode()
+
+    with contextlib.suppress(DataError, OSError, IndexError), list_files(args.get("path"))[0].open("rb") as text:
+        encoding = json.detect_encoding(text.read(4))
+        return None if encoding.startswith("utf-8") else encoding
+    return None  # this machine lacks the text
 
 
 def _settings_before_low_rank(stored: Settings) -> Settings:

@@ -1,11 +1,9 @@
-"""Reads texts, however they were saved. It needs no torch, so a driver checks them before anything starts."""
+"""Reads texts. It needs no torch, so a driver checks them before anything starts."""
 
 from __future__ import annotations
 
-import codecs
 import glob
 import os
-import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,23 +12,12 @@ from ray_gossip.text import format_count
 
 MAX_BYTES = 2 * 10**9  # of all files together; a peer needs about 24 bytes of memory for each
 
-_ENCODINGS = {  # by byte order mark; that of UTF-32 begins with that of UTF-16
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-_INVALID_BYTE = re.compile("[\udc80-\udcff]")  # as errors="surrogateescape" decodes it
-_OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3,}")  # accents in a Latin script come alone or in pairs
-_PLAIN_ASCII = re.compile(rb"[\t\n\r -~]{200}")
-_GUESS_BYTES = 200_000
-
 
 class Text(NamedTuple):
     """The content of one or more files."""
 
     encoded: bytearray  # in UTF-8, with line feeds
-    notices: tuple[str, ...]  # what was assumed or left out
+    notices: tuple[str, ...]  # what was left out
 
 
 def read_text(path: Any = None, *, length: int = 32, encoding: str | None = None) -> Text:
@@ -38,7 +25,7 @@ def read_text(path: Any = None, *, length: int = 32, encoding: str | None = None
 
     Args:
         length: the bytes of a sample. The last tenth of the text must hold one.
-        encoding: of the files that are not Unicode. Default: it is guessed, and a notice says so.
+        encoding: of all files. Default: UTF-8.
 
     Raises:
         UserError: an argument is invalid, a file is unreadable or is no text, or the text is too short or too long.
@@ -47,31 +34,21 @@ def read_text(path: Any = None, *, length: int = 32, encoding: str | None = None
         raise ConfigError("there is no text: set data.args.path to a file, a folder or a list of them")
     if not isinstance(length, int) or length < 1:
         raise ConfigError(f"data.args.length={length}: give 1 or more")
+
     encoded = bytearray()
-    guessed: dict[str, list[Path]] = {}
     empty = []
-    damaged: dict[Path, int] = {}
     for file in list_files(path):
-        text, guess = _read_file(file, encoding)
-        if guess is not None:
-            guessed.setdefault(guess, []).append(file)
-        if "\ufffd" in text:
-            damaged[file] = text.count("\ufffd")
+        text = _read_file(file, encoding)
         if not text:
             empty.append(file)
         elif encoded and not encoded.endswith(b"\n"):
             encoded += b"\n"
-        encoded += text.replace("\r\n", "\n").replace("\r", "\n").encode()
-    if len(encoded) < (minimum := 10 * (length + 2)):
+        encoded += text.encode()
+
+    minimum = 10 * (length + 2)
+    if len(encoded) < minimum:
         raise DataError(f"{path} has {len(encoded):,} bytes of text: give at least {minimum:,}")
-    notices = [
-        f"reading {_name_files(files)} as {name}, which is a guess: if it is wrong, set data.args.encoding"
-        for name, files in guessed.items()
-    ]
-    notices += [f"skipping {_name_files(empty)}: empty"] if empty else []
-    if damaged:
-        count = format_count(sum(damaged.values()), "unreadable character")
-        notices.append(f"{_name_files([*damaged])}: {count}, read as U+FFFD; does it mix encodings?")
+    notices = [f"skipping {_name_files(empty)}: empty"] if empty else []
     return Text(encoded, tuple(notices))
 
 
@@ -109,64 +86,32 @@ def _name_files(files: list[Path]) -> str:
     return str(files[0]) + (f" and {format_count(len(files) - 1, 'more file')}" if files[1:] else "")
 
 
-def _read_file(file: Path, encoding: str | None) -> tuple[str, str | None]:
-    """Returns the text of a file, and its encoding if that is a guess."""
+def _read_file(file: Path, encoding: str | None) -> str:
+    """Returns the text of a file, with line feeds."""
+    name = str(encoding or "UTF-8")
+    problem = f"{file} is not plain text in {name}"
+    fix = "save it as UTF-8, name its encoding in data.args.encoding, such as cp1252 or utf-16, or leave it out"
     try:
-        stored = file.read_bytes()
+        text = file.read_text(encoding=name)
     except OSError as error:
         raise DataError(f"{file.absolute()} cannot be read ({error.strerror}): give the path of a text file") from None
-    guess, text = None, _decode_unicode(stored, is_sure=bool(encoding))
-    if text is None and encoding:
-        text = _decode_as(stored, encoding, file)
-    elif text is None and b"\0" not in stored and (guess := _guess_encoding(stored)):
-        text = stored.removeprefix(codecs.BOM_UTF8).decode(guess, errors="replace")
-    if text is None or "\0" in text:
-        raise DataError(
-            f"{file} is not plain text in one known encoding: unpack it, save it as UTF-8, set data.args.encoding, or "
-            "leave it out of data.args.path"
-        )
-    return text.replace("\ufeff", ""), guess  # files that were joined have further marks
-
-
-def _decode_as(stored: bytes, encoding: str, file: Path) -> str:
-    try:
-        return stored.decode(str(encoding))
     except LookupError:
-        fix = "give a name such as cp1251 or shift_jis"
-        raise ConfigError(f"data.args.encoding={encoding} is unknown: {fix}") from None
+        raise ConfigError(f"data.args.encoding={name} is unknown: give a name such as cp1251 or shift_jis") from None
     except UnicodeError as error:
-        raise DataError(f"{file} is not in data.args.encoding={encoding} ({error}): name its encoding") from None
+        raise DataError(f"{problem} ({error}): {fix}") from None
+
+    # These would be misread without an error: UTF-16 is often valid UTF-8, and UTF-8 is valid in most code pages.
+    if "\0" in text:
+        raise DataError(f"{problem} (it has zero bytes): {fix}")
+    if encoding and _is_other_text_in_utf_8(file, text):
+        raise DataError(f"{file} is UTF-8, but data.args.encoding={name}: save all files in one encoding")
+    return text.replace("\ufeff", "")  # files that were joined have several byte order marks
 
 
-def _decode_unicode(stored: bytes, *, is_sure: bool) -> str | None:
-    """Decodes UTF-8, UTF-16 or UTF-32, and returns None for anything else.
-
-    Args:
-        is_sure: accept only a byte order mark, or UTF-8 that is more than ASCII.
-    """
-    for mark, encoding in _ENCODINGS.items():
-        if stored.startswith(mark):
-            return stored.decode(encoding, errors="replace")
-    even_zeros, odd_zeros = stored[0::2].count(0), stored[1::2].count(0)
-    if abs(even_zeros - odd_zeros) > len(stored) / 50:  # UTF-16 without a mark has a zero beside each ASCII character
-        if is_sure or _PLAIN_ASCII.search(stored):  # PowerShell's >> appends UTF-16 to any file
-            return None
-        return stored.decode("utf-16-be" if even_zeros > odd_zeros else "utf-16-le", errors="replace")
-    text, num_invalid = _INVALID_BYTE.subn("\ufffd", stored.decode("utf-8-sig", errors="surrogateescape"))
-    num_not_ascii = len(text) - len(text.encode("ascii", errors="ignore"))
-    if 2 * num_invalid > num_not_ascii or (is_sure and not num_not_ascii):
-        return None
-    return text  # a file that was cut in a character has a few faults
-
-
-def _guess_encoding(stored: bytes) -> str | None:
-    """Returns the likeliest code page. Those of the Latin script are hard to tell apart, so it takes the commonest."""
-    from charset_normalizer import from_bytes
-
-    start = next(re.finditer(rb"[\x80-\xff]|\Z", stored)).start()
-    sample = stored[start : start + _GUESS_BYTES]
-    num_not_ascii = len(sample) - len(sample.decode("ascii", errors="ignore"))
-    if 2 * sum(map(len, _OTHER_SCRIPT.findall(sample))) <= num_not_ascii:
-        return "cp1252"
-    match = from_bytes(sample.rpartition(b"\n")[0] or sample).best()
-    return None if match is None else match.encoding
+def _is_other_text_in_utf_8(file: Path, text: str) -> bool:
+    try:
+        other = file.read_text(encoding="utf-8")
+    except UnicodeError:
+        return False
+    is_plain = "\0" not in other and "\x1b" not in other  # ISO 2022 is ASCII with escapes
+    return is_plain and other.lstrip("\ufeff") != text.lstrip("\ufeff")

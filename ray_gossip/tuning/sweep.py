@@ -181,7 +181,7 @@ def read_saved_tree(place: str | None) -> Tree:
         raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume")
     with storage.reraise_as_config_error(f"--resume: cannot read the sweep in {place}"):
         content = storage.read(place, SWEEP_FILE)
-    tree = read_config(content, called=f"{place}/{SWEEP_FILE}")
+    tree = read_config(content, called=f"{place}/{SWEEP_FILE}", place=place)
     if isinstance(tree.get("tune"), dict):
         tree["tune"] = WITHOUT_REPEATS | tree["tune"]
     return tree

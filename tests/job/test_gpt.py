@@ -28,7 +28,9 @@ def train(folder: Path, ray: str, *words: str):
 
 def test_gpt_learns_text_and_continues_prompt(ray: str, folder: Path) -> None:
     (folder / "my text.txt").write_text(SENTENCE * 200, encoding="utf-16", newline="\r\n")
-    done = train(folder, ray, "data.args.path=my text.txt", "train.local_steps=150", "--json")
+    done = train(
+        folder, ray, "data.args.path=my text.txt", "data.args.encoding=utf-16", "train.local_steps=150", "--json"
+    )
     assert done.returncode == 0, done
     assert json.loads(done.stdout)["merged_loss"] < 0.2
 
@@ -37,13 +39,12 @@ def test_gpt_learns_text_and_continues_prompt(ray: str, folder: Path) -> None:
     assert sampled.stdout == f"{SENTENCE * 2}\n", sampled
 
 
-def test_run_with_relative_paths_names_guessed_encoding_and_resumes_from_another_folder(ray: str, folder: Path) -> None:
+def test_run_with_relative_paths_resumes_from_another_folder(ray: str, folder: Path) -> None:
     (folder / "texts").mkdir()
-    (folder / "texts" / "a.txt").write_text(SENTENCE * 200, encoding="cp1252")
+    (folder / "texts" / "a.txt").write_text(SENTENCE * 200)
     words = ("data.args.path=texts", "train.local_steps=10", "checkpoint.every_steps=5", "checkpoint.place=saved")
     done = train(folder, ray, *words)
     assert done.returncode == 0, done
-    assert done.stdout.count("texts/a.txt as cp1252, which is a guess") == 1
     assert "nothing to resume" in train(folder, ray, *words, "--resume").stdout
 
     command = ["ray-gossip", "train", "train.local_steps=20", "--resume", "--run-dir", "gpt"]

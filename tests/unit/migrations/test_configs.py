@@ -10,6 +10,7 @@ from ray_gossip.config.loading import dump, load, to_config
 from ray_gossip.driver.resume import config_for_resume
 from ray_gossip.images.layout import find_class_folders
 from ray_gossip.migrations import FORMAT, configs
+from ray_gossip.system.text_files import read_text
 from ray_gossip.telemetry.replay import read_run_config
 from ray_gossip.tuning import sweep as sweeps
 from tests.unit.migrations.earlier_files import store_as_before
@@ -161,3 +162,15 @@ def test_run_on_images_of_format_5_keeps_its_classes(tmp_path, folders, classes)
 
     assert [*find_class_folders(data).train] == classes
     assert (data.skip_masks, data.mean) == (False, (0.485, 0.456, 0.406))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1251"])
+def test_run_on_a_text_keeps_its_encoding(tmp_path, encoding):
+    text = "1. Все счастливые семьи похожи друг на друга.\n" * 10
+    (tmp_path / "a.txt").write_text(text, encoding=encoding)
+    store_as_before(save_run(tmp_path, "data.name=text", "model.name=gpt", f"data.args.path={tmp_path}/a.txt"))
+    if encoding == "cp1251":
+        notice = "reading a.txt as cp1251, which is a guess: if it is wrong, set data.args.encoding"
+        (tmp_path / "events.jsonl").write_text(json.dumps({"event": "Notice", "text": notice}))
+
+    assert read_text(**read_run_config(tmp_path).data.args).encoded.decode() == text

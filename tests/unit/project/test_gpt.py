@@ -21,26 +21,28 @@ CONFIGS = Path(__file__).parents[3] / "configs"
 TEXT = "»Das ist groß«, sagte Zoë.\nÇa va?\n" * 20
 
 
-def read(folder: Path, stored: bytes) -> str:
+def read(folder: Path, stored: bytes, encoding: str | None = None) -> str:
     (folder / "input.txt").write_bytes(stored)
-    return bytes(to_tokens(read_text(folder / "input.txt", length=32).encoded).tolist()).decode()
+    return bytes(to_tokens(read_text(folder / "input.txt", encoding=encoding).encoded).tolist()).decode()
 
 
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"], ids=repr)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "latin-1"])
 def test_all_encodings_and_line_ends_give_same_tokens(tmp_path, encoding, line_end):
-    assert read(tmp_path, TEXT.replace("\n", line_end).encode(encoding)) == TEXT
+    stored = TEXT.replace("\n", line_end).encode(encoding)
+    assert read(tmp_path, stored, encoding) == TEXT
+    if encoding.startswith("utf-8"):
+        assert read(tmp_path, stored) == TEXT
+    else:
+        with pytest.raises(DataError, match=r"is not plain text in UTF-8 .* data\.args\.encoding"):
+            read(tmp_path, stored)
 
 
 @pytest.mark.parametrize(
     ("text", "encoding"), [("“5 €”\n", "cp1252"), ("Привет, мир 🙂\n", "utf-8"), ("Привет, мир\n", "utf-16-le")]
 )
 def test_characters_outside_latin_1_are_kept(tmp_path, text, encoding):
-    assert read(tmp_path, (text * 100).encode(encoding)) == text * 100
-
-
-def test_utf_8_that_is_cut_in_a_character_stays_utf_8(tmp_path):
-    assert read(tmp_path, f"{TEXT}é".encode()[:-1]) == f"{TEXT}\ufffd"
+    assert read(tmp_path, (text * 100).encode(encoding), encoding) == text * 100
 
 
 @pytest.mark.parametrize(
@@ -94,13 +96,10 @@ RUSSIAN = "Все счастливые семьи похожи друг на д�
 JAPANESE = "吾輩は猫である。名前はまだ無い。\nどこで生れたかとんと見当がつかぬ。\n" * 10
 
 
-@pytest.mark.parametrize(("text", "encoding"), [(RUSSIAN, "cp1251"), (JAPANESE, "cp932"), (TEXT, "cp1252")])
-def test_guessed_encoding_is_right_and_is_named(tmp_path, text, encoding):
-    (file := tmp_path / "input.txt").write_bytes(text.encode(encoding))
-    encoded, (notice,) = read_text(file)
-    assert encoded.decode() == text
-    assert notice.startswith(f"reading {file} as {encoding}, which is a guess")
-    assert read_text(file, encoding=encoding) == (encoded, ())
+@pytest.mark.parametrize(("text", "encoding"), [(RUSSIAN, "cp1251"), (TEXT, "latin-1"), ("ab" * 200, "utf-16-le")])
+def test_utf_8_is_not_misread_in_the_encoding_of_other_files(tmp_path, text, encoding):
+    with pytest.raises(DataError, match=rf"is UTF-8, but data\.args\.encoding={encoding}"):
+        read(tmp_path, text.encode(), encoding)
 
 
 @pytest.mark.parametrize("encoding", ["iso2022_jp", "utf-16-le", "utf-32-le"])
@@ -111,10 +110,11 @@ def test_given_encoding_is_used_for_file_without_mark(tmp_path, encoding):
 
 def test_file_that_mixes_encodings_is_named(tmp_path):
     (file := tmp_path / "input.txt").write_bytes(b"hello world\n" * 500 + TEXT.encode("utf-16-le"))
-    with pytest.raises(DataError, match="is not plain text in one known encoding"):
+    with pytest.raises(DataError, match="is not plain text in UTF-8"):
         read_text(file)
     file.write_bytes(RUSSIAN.encode() + "Noël".encode("cp1252"))
-    assert read_text(file).notices == (f"{file}: 1 unreadable character, read as U+FFFD; does it mix encodings?",)
+    with pytest.raises(DataError, match=f"byte 0xeb in position {len(RUSSIAN.encode()) + 2}"):
+        read_text(file)
 
 
 def test_tiny_temperature_takes_the_likeliest_bytes():
@@ -124,13 +124,13 @@ def test_tiny_temperature_takes_the_likeliest_bytes():
 
 def test_folder_list_and_pattern_give_the_text_of_one_file(tmp_path):
     (tmp_path / "[a]" / "more").mkdir(parents=True)
-    parts = {"1.txt": RUSSIAN.encode("cp1251"), "2.txt": b"", "more/3.txt": TEXT.strip().encode("utf-16")}
+    parts = {"1.txt": RUSSIAN.encode("cp1251"), "2.txt": b"", "more/3.txt": b"plain"}
     for name, stored in (parts | {"more/4.txt": b"end\r\n", ".DS_Store": b"\0"}).items():
         (tmp_path / "[a]" / name).write_bytes(stored)
     listed = [str(tmp_path / "[a]" / name) for name in (*parts, "more/4.txt")]
     for path in (tmp_path / "[a]", listed, f"{tmp_path}/*/**/*.txt"):
         encoded, notices = read_text(path, encoding="cp1251")
-        assert (encoded.decode(), notices) == (f"{RUSSIAN}{TEXT}end\n", (f"skipping {listed[1]}: empty",))
+        assert (encoded.decode(), notices) == (f"{RUSSIAN}plain\nend\n", (f"skipping {listed[1]}: empty",))
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_folder_list_and_pattern_give_the_text_of_one_file(tmp_path):
         (["data.args.path=[good.txt, gone.txt]"], "gone.txt cannot be read"),
         (["data.args.path=."], "picture.png is not plain text"),
         (["data.args.path=good.txt", "data.args.encoding=latin-99"], "latin-99 is unknown"),
-        (["data.args.path=good.txt", "data.args.encoding=ascii"], "good.txt is not in data.args.encoding=ascii"),
+        (["data.args.path=good.txt", "data.args.encoding=ascii"], "good.txt is not plain text in ascii"),
         (["data.args.path=good.txt", "data.args.lenght=8"], "takes no args.lenght"),
         (["data.args.path=huge/text"], "the limit is 2 GB"),
     ],
@@ -148,7 +148,7 @@ def test_folder_list_and_pattern_give_the_text_of_one_file(tmp_path):
 def test_unusable_text_gets_one_line_before_anything_starts(words, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    Path("good.txt").write_bytes(TEXT.encode("cp1252"))
+    Path("good.txt").write_bytes(TEXT.encode())
     Path("picture.png").write_bytes(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR")
     if "huge" in str(words):
         Path("huge").mkdir()
