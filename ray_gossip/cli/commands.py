@@ -274,7 +274,7 @@ def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bo
 
     if not is_sweep:
         preflight.raise_first_fatal_finding(preflight.check_listed_peers(config))
-    preflight.raise_first_fatal_finding(preflight.check_user_source(config))
+    preflight.raise_first_fatal_finding(preflight.check_user_code_for_cluster(config))
     preflight.raise_first_fatal_finding(preflight.check_text(config, is_on_cluster=True))
     return file, config, is_sweep
 

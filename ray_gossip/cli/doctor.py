@@ -56,7 +56,7 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
         *preflight.check_gossip_settings(config),
         *preflight.run_check_and_yield_findings("config", check_best_by_metric_is_measured, config),
         *preflight.check_run_dir(run_dir, must_be_unused=False),  # the run may be resumed
-        *preflight.check_user_source(config),
+        *preflight.check_user_code_for_cluster(config),
         *preflight.run_check_and_yield_findings("here", _require_valid_and_storable_secret, config),
     ]
     with connect_or_start_ray(address):

@@ -22,6 +22,10 @@ from ray_gossip.text import did_you_mean_suffix
 Factory = Callable[..., Any]
 
 CALLED_WITH = ("outputs", "labels")  # the arguments of a loss or a metric
+_HOW_TO_FIND_MODULE = (
+    "looked in the current folder, next to the config, in module_path, on PYTHONPATH and in site-packages; set "
+    "module_path to its folder"
+)
 _LOOP_ARGUMENTS = ("config",)
 _GPU_ERRORS = ("OutOfMemoryError", "AcceleratorError")  # not the user's mistake; by name, to avoid importing torch
 
@@ -49,7 +53,12 @@ def import_callable(key: str, name: str) -> Factory:
     """Imports a callable. Raises ConfigError if that fails."""
     module_name, _, path = upgrade_function_name(name).partition(":")
     with _reraise_as_config_error(f"{key}={name}: cannot import {module_name}"):
-        found: Any = importlib.import_module(module_name)
+        try:
+            found: Any = importlib.import_module(module_name)
+        except ModuleNotFoundError as error:
+            if not is_missing_module(name, error):
+                raise
+            raise ConfigError(f"{key}={name}: there is no module {error.name}; {_HOW_TO_FIND_MODULE}") from error
     for part in path.split("."):
         if not hasattr(found, part):
             raise ConfigError(
@@ -60,6 +69,11 @@ def import_callable(key: str, name: str) -> Factory:
         raise ConfigError(f"{key}={name} cannot be called: it is of type {type(found).__name__}")
     factory: Factory = found
     return factory
+
+
+def is_missing_module(name: str, error: BaseException | None) -> bool:
+    """Returns whether the module of `package.module:function` was not found, and not one that it imports."""
+    return isinstance(error, ModuleNotFoundError) and name.startswith((f"{error.name}.", f"{error.name}:"))
 
 
 def import_checked_function(key: str, name: str, *, takes: Sequence[str]) -> Factory:

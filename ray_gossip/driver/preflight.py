@@ -20,8 +20,6 @@ from ray_gossip.config.own_groups import label_components
 from ray_gossip.driver.resources import Gpu, check_swarm_fits, list_gpus, local_machine_resources
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames
 from ray_gossip.driver.user_code_checks import (
-    check_functions_in_source,
-    check_optimizer_name,
     check_user_code_in_process,
     check_user_code_in_subprocess,
 )
@@ -176,15 +174,13 @@ def check_configs(
             yield from _check_input_files(config)
     for config in {each.data.model_dump_json(include={"name", "args"}): each for each in configs}.values():
         yield from check_text(config, is_on_cluster=address is not None)
-    for config in configs:
-        yield from check_user_source(config, factories)
 
     # On a cluster, or with GPUs of several kinds, it depends on where a peer is placed. The peer checks it there.
     in_bfloat16 = [*filter(_needs_bfloat16, configs)] if address is None else []
     with ThreadPoolExecutor(1) as pool:  # both checks wait for a subprocess that imports torch
         gpus = pool.submit(list_gpus) if in_bfloat16 else None
         yield from run_check_and_yield_findings(
-            "here", check_user_code_in_subprocess, configs, factories=factories, import_modules=address is None
+            "here", check_user_code_in_subprocess, configs, factories=factories, is_on_cluster=address is not None
         )
     if gpus is not None and not any(gpu.has_bfloat16 for gpu in gpus.result()):
         yield from check_gpus_support_bfloat16("here", in_bfloat16[0], gpus.result())
@@ -206,8 +202,6 @@ def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
     """Checks a peer that runs in this process. Its last check imports torch and the user's modules here."""
     yield from check_run_dir(run_dir, can_resume=False)
     yield from check_text(config)
-    yield from check_user_source(config)
-    yield from run_check_and_yield_findings("here", check_optimizer_name, config.optimizer.name)
     yield from run_check_and_yield_findings("here", check_user_code_in_process, config)
 
 
@@ -215,7 +209,7 @@ def check_node_has_files_and_modules(config: Config) -> Iterator[Finding]:
     """Checks that the machine on which it is called has the files and modules that a peer needs."""
     yield from _check_input_files(config)
     yield from check_text(config)
-    yield from run_check_and_yield_findings("here", check_user_code_in_subprocess, [config], import_modules=True)
+    yield from run_check_and_yield_findings("here", check_user_code_in_subprocess, [config])
 
 
 def check_text(config: Config, *, is_on_cluster: bool = False) -> Iterator[Finding]:
@@ -226,9 +220,9 @@ def check_text(config: Config, *, is_on_cluster: bool = False) -> Iterator[Findi
             yield from run_check_and_yield_findings("here", read_text, **config.data.args)
 
 
-def check_user_source(config: Config, factories: Factories = NAMED) -> Iterator[Finding]:
-    """Checks the functions that the config names by reading their source."""
-    yield from run_check_and_yield_findings("here", check_functions_in_source, config, factories)
+def check_user_code_for_cluster(config: Config) -> Iterator[Finding]:
+    """Checks the functions that the config names, as far as this machine can import them."""
+    yield from run_check_and_yield_findings("here", check_user_code_in_subprocess, [config], is_on_cluster=True)
 
 
 def check_ray_address(address: str | None) -> Iterator[Finding]:

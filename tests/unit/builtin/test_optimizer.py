@@ -7,7 +7,7 @@ from torch import nn
 from ray_gossip.builtin.optimizer import build_optimizer, check_optimizer, lr_factor
 from ray_gossip.config import dump, load, read_yaml
 from ray_gossip.config.loading import to_config
-from ray_gossip.driver.user_code_checks import check_functions_in_source, check_user_code_in_process
+from ray_gossip.driver.user_code_checks import check_user_code_in_process
 from ray_gossip.errors import ConfigError
 from ray_gossip.state.eval_mode import set_optimizer_train_mode
 from ray_gossip.state.optimizers.eager import avoid_dynamo_import
@@ -63,8 +63,7 @@ ADAM = "optimizer.name=AdamW"
 
 def built(words):
     config = load(None, words)
-    check_functions_in_source(config)
-    check_optimizer(config.optimizer)
+    check_user_code_in_process(config)
     return build_optimizer(config.optimizer, nn.Linear(2, 2))
 
 

@@ -18,7 +18,6 @@ from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.config import Config, load, parse
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.user_code_checks import (
-    check_functions_in_source,
     check_user_code_in_process,
     check_user_code_in_subprocess,
 )
@@ -57,7 +56,7 @@ def trainer_of(config, factories=NAMED):
 
 def test_custom_transformer_learns_custom_dataset(charlm):
     config = load(charlm / "config.yaml", ["train.local_steps=40", "data.args.num_characters=20000"])
-    check_functions_in_source(config, NAMED)
+    check_user_code_in_process(config)
     trainer = trainer_of(config)
     untrained, before = accuracy_of(trainer), trainer.evaluate().loss
     for _ in range(40):
@@ -98,7 +97,7 @@ def test_factory_passed_from_python_overrides_config(charlm):
         return nn.Sequential(nn.Embedding(num_classes, width), nn.Linear(width, num_classes))
 
     factories = Factories(model=linear)
-    check_functions_in_source(config, factories)
+    check_user_code_in_subprocess([config], factories=factories)
     trainer = trainer_of(config, factories)
     trainer.step()
     assert trainer.model[0].weight.shape[1] == 8
@@ -141,17 +140,18 @@ def test_conflicting_model_or_data_settings_raise_error_naming_key(words, key):
         (b"def build(num_classes, dim=1, *, heads=2): ...", "charlm.mine:build", {"dim": 3}, ""),
         (b"def build(**all): ...", "charlm.mine:build", {"dim": 3}, ""),
         (b"from charlm.transformer import *", "charlm.mine:build", {}, ""),
+        (b"import a_package_of_the_nodes", "charlm.mine:build", {}, ""),
+        (b"open('/a/file/of/the/nodes')", "charlm.mine:build", {}, ""),
     ],
 )
-def test_factory_signature_is_checked_without_running_user_code(source, function, args, mistake, charlm):
-    (charlm / "__init__.py").write_text("raise SystemExit(3)\n")
-    (charlm / "mine.py").write_bytes(source + b"\nimport a_package_that_is_not_there\n")
+def test_factory_for_a_cluster_is_checked_as_far_as_it_imports(source, function, args, mistake, charlm):
+    (charlm / "mine.py").write_bytes(source)
     config = own_config(model={"factory": function, "args": args})
     if not mistake:
-        check_functions_in_source(config, NAMED)
+        check_user_code_in_process(config, is_on_cluster=True)
         return
     with pytest.raises(ConfigError) as error:
-        check_functions_in_source(config, NAMED)
+        check_user_code_in_process(config, is_on_cluster=True)
     assert str(error.value).startswith(f"model.factory={function}")
     assert mistake in str(error.value)
 
@@ -187,10 +187,9 @@ def test_image_model_and_augmentation_reject_text_data(charlm):
 
 def test_loop_args_are_rejected_if_loop_function_takes_no_arguments(charlm):
     (charlm / "script.py").write_text("def main():\n    pass\n")
-    for check in (check_functions_in_source, check_user_code_in_process):
-        check(parse({"train": {"loop": "charlm.script:main"}}))
-        with pytest.raises(ConfigError, match=r"called with \(config\)"):
-            check(parse({"train": {"loop": "charlm.script:main", "loop_args": {"lr": 0.1}}}))
+    check_user_code_in_process(parse({"train": {"loop": "charlm.script:main"}}))
+    with pytest.raises(ConfigError, match=r"called with \(config\)"):
+        check_user_code_in_process(parse({"train": {"loop": "charlm.script:main", "loop_args": {"lr": 0.1}}}))
 
 
 def config_with_module(folder, code, *words):
@@ -212,9 +211,9 @@ def config_with_module(folder, code, *words):
 def test_import_error_is_reported_without_side_effects(code, message, tmp_path, monkeypatch, capfd):
     monkeypatch.syspath_prepend(tmp_path)
     config = config_with_module(tmp_path, code)
-    check_user_code_in_subprocess([config], factories=Factories(model=int), import_modules=True)
+    check_user_code_in_subprocess([config], factories=Factories(model=int))
     with pytest.raises(ConfigError, match=r"^model\.factory=mine:build") as error:
-        check_user_code_in_subprocess([Config(), config], import_modules=True)
+        check_user_code_in_subprocess([Config(), config])
     assert message in str(error.value)
     assert "mine" not in sys.modules
     assert capfd.readouterr() == ("", "")
@@ -225,7 +224,7 @@ def test_slow_import_passes_check_and_spawned_processes_are_killed(tmp_path, mon
     monkeypatch.syspath_prepend(tmp_path)
     sleeps = f"{10_000 + os.getpid()}"  # unique, in case other tests run on this machine
     code = f"import subprocess, time\nsubprocess.Popen(['sleep', {sleeps!r}], cwd={str(tmp_path)!r})\ntime.sleep(60)"
-    check_user_code_in_subprocess([config_with_module(tmp_path, code)], import_modules=True, timeout_s=8.0)
+    check_user_code_in_subprocess([config_with_module(tmp_path, code)], timeout_s=8.0)
     deadline = time.monotonic() + 5.0  # a killed process lingers for a moment
     while subprocess.run(["pgrep", "-fx", f"sleep {sleeps}"], capture_output=True, text=True, check=False).stdout:
         assert time.monotonic() < deadline
@@ -236,7 +235,7 @@ def test_slow_import_passes_check_and_spawned_processes_are_killed(tmp_path, mon
 def test_module_calling_argparse_at_import_passes_check(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     code = "import argparse\n\nargparse.ArgumentParser().parse_args()\n\n\ndef build(**shapes):\n    ..."
-    check_user_code_in_subprocess([config_with_module(tmp_path, code)], import_modules=True)
+    check_user_code_in_subprocess([config_with_module(tmp_path, code)])
 
 
 @pytest.mark.slow
@@ -244,6 +243,6 @@ def test_subprocess_check_validates_several_optimizer_configs():
     valid, broken = (
         load(None, ["optimizer.name=RMSprop", f"optimizer.args={{{key}: 0.9}}"]) for key in ("alpha", "alfa")
     )
-    check_user_code_in_subprocess([valid, Config()], import_modules=True)
+    check_user_code_in_subprocess([valid, Config()])
     with pytest.raises(ConfigError, match=r"^optimizer\.args\.alfa .*did you mean alpha"):
-        check_user_code_in_subprocess([valid, broken], import_modules=False)
+        check_user_code_in_subprocess([valid, broken], is_on_cluster=True)

@@ -12,7 +12,7 @@ import torch
 from ray_gossip import cli, config, data, models
 from ray_gossip.data.text import load_text, to_tokens
 from ray_gossip.driver.resume import config_for_resume
-from ray_gossip.driver.user_code_checks import check_functions_in_source
+from ray_gossip.driver.user_code_checks import check_user_code_in_process
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.models.gpt import GPT, load_model, sample
 from ray_gossip.system.text_files import read_text
@@ -164,7 +164,7 @@ def test_saved_config_that_names_gpt_module_builds_and_resumes_without_it(tmp_pa
     (tmp_path / "input.txt").write_text(TEXT)
     words = ["model.factory=gpt:GPT", "data.factory=gpt:load_text", f"data.args.path={tmp_path / 'input.txt'}"]
     saved = config.load(CONFIGS / "gpt.yaml", words)
-    check_functions_in_source(saved)
+    check_user_code_in_process(saved)
     assert isinstance(models.build(saved.model, **data.load(saved.data).shapes, seed=0), GPT)
     (tmp_path / "config.yaml").write_text(config.dump(saved))
     (tmp_path / "events.jsonl").touch()
