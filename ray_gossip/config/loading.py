@@ -1,6 +1,8 @@
 """Reads a config from YAML files, overrides and nested dicts, and writes it as YAML.
 
-Strings are taken literally. OmegaConf is not used because it would interpolate `${...}`.
+Strings are taken literally. OmegaConf is not used because it would interpolate `${...}`. The scalars are our own,
+because either version of YAML misreads some `args` without an error: 1.2, as in ruamel.yaml, takes `no` for a text,
+which is true, and 1.1 takes `010` for 8 and `1:30` for 90. Both libraries expand nested merges without a limit.
 """
 
 from __future__ import annotations
