@@ -50,13 +50,9 @@ def upgrade_averaging_state(saved: Mapping[str, Tensor] | Tensor, *, num_paramet
         end = 1 - int(vector[0])
         parts["gains"], vector = vector[1:end], vector[end:]
 
-    # A flag says whether the last of the arrays after it is the reference.
-    if len(vector) > 1 and (len(vector) - 1) % num_parameters == 0:
-        arrays = vector[1:].view(-1, num_parameters)
-        if len(arrays) >= 2:
-            parts["anchor"], parts["velocity"] = arrays[:2]
-        if vector[0]:
-            parts["reference"] = arrays[-1]
+    # After a flag come the outer momentum, if there is one, and a reference that no round uses any more.
+    if len(vector) > 2 * num_parameters and (len(vector) - 1) % num_parameters == 0:
+        parts["anchor"], parts["velocity"] = vector[1:].view(-1, num_parameters)[:2]
     return parts
 
 

@@ -168,7 +168,7 @@ def read_saved_tree(place: str | None) -> Tree:
         raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume")
     with storage.reraise_as_config_error(f"--resume: cannot read the sweep in {place}"):
         content = storage.read(place, SWEEP_FILE)
-    return upgrade_sweep(read_config(content, called=f"{place}/{SWEEP_FILE}"))
+    return upgrade_sweep(read_config(content, called=f"{place}/{SWEEP_FILE}", place=place))
 
 
 def check_place_has_no_password(place: str) -> None:
