@@ -7,7 +7,6 @@ import time
 from dataclasses import replace
 
 import pytest
-from ray_gossip.tuning.earlier import read_trial_results
 
 from ray_gossip import cli
 from ray_gossip.checkpoints.manifest import PARTING_STEP, Manifest, describe_checkpoint_damage, list_manifests
@@ -18,6 +17,7 @@ from ray_gossip.driver.coordinator_runner import CoordinatorRunner
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import outages, storage
 from ray_gossip.system.outages import Patience, Service, request_pool
+from ray_gossip.tuning.stored import read_trial_results
 from ray_gossip.tuning.sweep import read_saved_tree
 from tests.job.waiting import wait_for
 from tests.outages import KINDS, forward_to, serve_flaky
