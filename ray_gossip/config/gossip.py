@@ -268,11 +268,6 @@ class GossipConfig(Section):
         return not self.auto_compression_obstacle if self.compression == "auto" else self.compression != "none"
 
     @property
-    def is_compressed(self) -> bool:
-        """Whether a round may send fewer than 32 bits for each parameter."""
-        return self.is_quantized
-
-    @property
     def has_frequent_rounds(self) -> bool:
         """Whether rounds may be frequent enough for a gain, and have no outer optimizer. See `gain_strength`."""
         steps = self.steps if isinstance(self.steps, int) else 1

@@ -75,7 +75,7 @@ def _effective_rounds(config: Config) -> dict[str, Any]:
     values: dict[str, Any] = {}
     if gossip.steps == "auto" and not gossip.has_auto_interval:
         values["steps"] = gossip.interval_steps_or_default
-    if not gossip.is_compressed:
+    if not gossip.is_quantized:
         values["compression"] = "none"
     if not gossip.may_use_low_rank:
         values["low_rank"] = False

@@ -51,7 +51,7 @@ def find_handicaps(sweep: Sweep, points: Sequence[Point]) -> list[str]:
     swarms = [(name, each) for name, each in swarms if min(each.swarm.num_peers, each.gossip.group_size) > 1]
 
     lines = []
-    compressed = {name for name, config in swarms if config.gossip.is_compressed}
+    compressed = {name for name, config in swarms if config.gossip.is_quantized}
     plain = {name: None for name, config in swarms if name not in compressed and config.engine == "gossip"}
     if compressed and plain:
         lines.append(f"{', '.join(plain)}: 32 bits are sent, while other methods compress; add gossip.compression=4bit")

@@ -2,7 +2,6 @@
 
 gains               the estimates of `GainControl`
 anchor, velocity    the outer momentum, [num_parameters] each
-reference           the common reference of groups that change, [num_parameters]
 extra_age           the age of the model minus the local step; see `LagTracker`
 trained_ms          the model's `Worth.trained_ms` and `Worth.parted_at_ms`, as int64
 since_round         with averaged gradients, see `StepState`

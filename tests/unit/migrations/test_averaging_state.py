@@ -17,10 +17,10 @@ def split(values):
     ("stored", "expected"),
     [
         pytest.param([], {}, id="nothing"),
-        pytest.param([1, 6, 7], {"reference": [6, 7]}, id="reference"),
+        pytest.param([1, 6, 7], {}, id="reference"),
         pytest.param([0, 2, 3, 4, 5], OUTER, id="outer momentum"),
         pytest.param([0, 2, 3, 4, 5, 0, 0], OUTER, id="unused room for a reference"),
-        pytest.param([1, 2, 3, 4, 5, 6, 7], {**OUTER, "reference": [6, 7]}, id="both"),
+        pytest.param([1, 2, 3, 4, 5, 6, 7], OUTER, id="both"),
         pytest.param([1, 2, 3, 4], {}, id="another model"),
     ],
 )
