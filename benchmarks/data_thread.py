@@ -25,7 +25,7 @@ import torch
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.cli.plan.costs import measure_costs
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.slices import MessageSlicer
 from ray_gossip.swarm.link.shared_memory import SharedBuffers

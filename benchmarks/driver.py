@@ -38,7 +38,7 @@ from rich.console import Console
 from support.processes import RAY_GOSSIP
 from support.report import conclude, make_parser, print_table
 
-from ray_gossip.config import Config, parse
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.driver.cluster import local_ray
 from ray_gossip.driver.outbox import Outbox, Reports
 from ray_gossip.driver.placement import Placement
@@ -47,8 +47,10 @@ from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import PeerStarted, Progress, Record, RoundReport, RoundSummary, Usage
 from ray_gossip.mixing.spread import SKETCH_SIZE
 from ray_gossip.system.output_capture import Chunk
-from ray_gossip.telemetry import Observer, RunLog, restore_observer
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.console import LiveView
+from ray_gossip.telemetry.replay import restore_observer
+from ray_gossip.telemetry.run_log import RunLog
 
 ROUNDS_PER_S, GROUP_SIZE, USAGE_EVERY_S = 10, 4, 30.0
 DAY_S = 24 * 3600

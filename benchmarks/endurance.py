@@ -30,7 +30,7 @@ from support.processes import pss_megabytes
 from support.real_peers import VectorState
 from support.report import conclude, make_parser, print_table
 
-from ray_gossip.config import Config, parse
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.events.records import RoundReport
 from ray_gossip.system.usage import count_cores
 

@@ -63,7 +63,9 @@ import ray_gossip
 from ray_gossip import data
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.cli.plan.costs import measure_costs
-from ray_gossip.config import Config, GossipConfig, load, parse
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.events.records import RoundReport
 from ray_gossip.state.gradients import ModelGradients
 from ray_gossip.state.tensors.cuda_graph import supports_graphs

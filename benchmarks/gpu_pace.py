@@ -39,7 +39,8 @@ import ray_gossip
 from ray_gossip import data, models
 from ray_gossip.builtin.optimizer import lr_schedule
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.config import Config, load
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.system.usage import count_cores

@@ -27,7 +27,7 @@ from support.report import conclude, make_parser, print_table
 from torch import distributed, nn
 
 import ray_gossip
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.swarm.codec.round_memory import download_memory_bytes, host_memory_bytes
 
 NUM_PEERS, WIDTH = 4, 1024

@@ -41,10 +41,11 @@ from torch.utils.data import DataLoader, RandomSampler
 from torchvision import transforms
 from torchvision.datasets import ImageFolder
 
-from ray_gossip import config, data, models
+from ray_gossip import data, models
 from ray_gossip.builtin.optimizer import lr_schedule
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
+from ray_gossip.config.loading import load
 
 CPU = torch.device("cpu")
 NUM_WORKERS = 2
@@ -191,7 +192,7 @@ def fine_tune(root: Path, overrides: list[str], *, seed: int, has_cache: bool) -
     """Returns the accuracy of one process with `configs/folder.yaml`."""
     with tempfile.TemporaryDirectory() as cache:
         keys = [f"data.root={root}", f"seed={seed}", f"data.cache={cache}" if has_cache else "data.disk_cache_gb=0"]
-        options = config.load(Path(__file__).parents[1] / "configs/folder.yaml", overrides=[*keys, *overrides])
+        options = load(Path(__file__).parents[1] / "configs/folder.yaml", overrides=[*keys, *overrides])
         dataset = data.load(options.data)
         model = models.build(options.model, **dataset.shapes, seed=seed, loads_pretrained=True)
         trainer = Trainer(options, model=model, dataset=dataset, shard=torch.arange(dataset.num_train), device=CPU)

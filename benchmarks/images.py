@@ -39,7 +39,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from ray_gossip import data, load_model, models
 from ray_gossip.builtin.optimizer import build_optimizer, lr_schedule
 from ray_gossip.cli.config_arguments import load_config
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.state.tensors.device import CPU
 
 MAX_GAPS = {"default": 0.005, "killed": 0.005, "gossip": 0.01, "late": 0.01}

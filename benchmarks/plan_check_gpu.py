@@ -25,9 +25,9 @@ from torch import distributed, nn
 from torch.optim import Optimizer
 
 import ray_gossip
-from ray_gossip import config
 from ray_gossip.cli.plan.costs import describe_peer
 from ray_gossip.cli.plan.prediction import Conditions, predict
+from ray_gossip.config.loading import load
 from ray_gossip.state.tensors.model_state import ModelState
 
 STEPS_S = {"resnet18": 0.03, "resnet50": 0.1, "gpt2": 0.3}
@@ -72,7 +72,7 @@ def train(name: str) -> dict[str, Any]:
 
 def plan(name: str, mbit_per_s: float) -> dict[str, Any]:
     model, optimizer = build(name, "cpu")
-    settings = config.load(overrides=["swarm.gpus_per_peer=1", f"optimizer.name={type(optimizer).__name__}"])
+    settings = load(overrides=["swarm.gpus_per_peer=1", f"optimizer.name={type(optimizer).__name__}"])
     averaged = ModelState(model)
     known = Conditions(
         num_peers=2,

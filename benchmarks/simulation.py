@@ -22,7 +22,7 @@ from support.final_faults import FinalRun, run_final_average_with_faults
 from support.light_swarm import STEP_S, Links, SimulatedPeer, Simulation
 from support.report import conclude, make_parser, print_table
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 
 INTERVAL_STEPS, REPLACED_AFTER_S, PARTITION_S = 4, 20.0, 60.0
 MIN_AVERAGED, MAX_GROWTH = 0.95, 1.5

@@ -43,7 +43,7 @@ from support.processes import RAY_GOSSIP, ProcessTag
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip import models
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 
 NUM_PEERS, BATCH_SIZE, KILLED_PEER, KILLED_AT = 4, 16, 1, 0.25
 NUM_SAMPLES = Config().data.num_train or 0

@@ -22,8 +22,12 @@ from ray_gossip.system.installation import refuse_windows
 if TYPE_CHECKING:
     from ray_gossip.api.gossip_trainer import GossipTrainer
     from ray_gossip.api.saved_model import load_model
-    from ray_gossip.loop import GossipDataParallel, LoopPeer, join, join_torchrun, shard_of
+    from ray_gossip.loop.data_parallel import GossipDataParallel
+    from ray_gossip.loop.join_swarm import join
+    from ray_gossip.loop.loop_peer import LoopPeer
     from ray_gossip.loop.session import no_hang_timeout
+    from ray_gossip.loop.shard import shard_of
+    from ray_gossip.loop.torchrun import join_torchrun
 
 __version__ = "0.4.0"
 __all__ = [
@@ -44,14 +48,14 @@ __all__ = [
 ]
 
 _HOMES = {
-    "GossipDataParallel": "ray_gossip.loop",
+    "GossipDataParallel": "ray_gossip.loop.data_parallel",
     "GossipTrainer": "ray_gossip.api.gossip_trainer",
-    "LoopPeer": "ray_gossip.loop",
-    "join": "ray_gossip.loop",
-    "join_torchrun": "ray_gossip.loop",
+    "LoopPeer": "ray_gossip.loop.loop_peer",
+    "join": "ray_gossip.loop.join_swarm",
+    "join_torchrun": "ray_gossip.loop.torchrun",
     "load_model": "ray_gossip.api.saved_model",
     "no_hang_timeout": "ray_gossip.loop.session",
-    "shard_of": "ray_gossip.loop",
+    "shard_of": "ray_gossip.loop.shard",
 }
 
 

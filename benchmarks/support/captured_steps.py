@@ -8,8 +8,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ray_gossip import config, data
+from ray_gossip import data
 from ray_gossip.builtin.trainer import Trainer
+from ray_gossip.config.loading import load
 
 from .generated_images import generate
 from .training import build_model
@@ -39,7 +40,7 @@ class Comparison(NamedTuple):
 def compare_with_eager(overrides: Sequence[str], device: torch.device) -> Comparison:
     """Trains twice, with an evaluation, a replaced model, a resume and a new shard between the steps."""
     source = ["data.name=null", "data.factory=generated:samples", "data.augment=standard", "data.batch_size=32"]
-    settings = config.load(overrides=[*source, "optimizer.lr=0.01", *overrides])
+    settings = load(overrides=[*source, "optimizer.lr=0.01", *overrides])
     dataset = _random_texts() if settings.model.name == "gpt" else generate(_NUM_SAMPLES, 32)
     shard = torch.arange(_NUM_SAMPLES)
     captured, eager, untrained = (

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 import torch
 
-from ray_gossip import config, data
+from ray_gossip import data
+from ray_gossip.config.loading import load
 from ray_gossip.data.dataset import IMAGENET_SCALE
 
 from . import cuda_runtime
@@ -27,7 +28,7 @@ class BatchCost(NamedTuple):
 
 def measure_batches(*overrides: str, num_batches: int = 300) -> BatchCost:
     """Includes drawing the crops for each step's samples, as with shared work."""
-    keys = config.load(_CONFIG, overrides=overrides).data.model_copy(update={"factory": "random:images"})
+    keys = load(_CONFIG, overrides=overrides).data.model_copy(update={"factory": "random:images"})
     dataset = data.load(keys, factory=_random_images)
     device = torch.device("cuda:0")
     batches = data.batches_of(

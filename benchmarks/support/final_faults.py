@@ -7,7 +7,7 @@ import math
 import random
 from typing import NamedTuple
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 
 from .light_swarm import Links, SimulatedPeer, Simulation
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome

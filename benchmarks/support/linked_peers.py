@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.swarm.access.identity import ListenOptions
 from support.links import Place
 from support.peers import Peer

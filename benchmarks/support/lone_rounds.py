@@ -12,7 +12,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from ray_gossip import config, models
+from ray_gossip import models
+from ray_gossip.config.loading import load
 from ray_gossip.events.records import Notice
 from ray_gossip.mixing.update_samples import COMPARE_EVERY
 from ray_gossip.state.loop_state import LoopState
@@ -50,9 +51,7 @@ class LonePeer:
             parameter.grad = parameter.detach().clone()
         optimizer.step()
         self.state.optimizer_steps.record(optimizer)
-        options = config.load(
-            overrides=["gossip.compression=4bit", "swarm.num_peers=4", f"gossip.low_rank={rank or False}"]
-        )
+        options = load(overrides=["gossip.compression=4bit", "swarm.num_peers=4", f"gossip.low_rank={rank or False}"])
         self.memory = SharedBuffers(averaged.size, len(averaged.checked_parameters))
         self.notices: list[Notice] = []
         self.codec = codec_class(options.gossip, BlockLayout.from_shape(StateShape.from_model_state(averaged)))
@@ -82,7 +81,7 @@ class LonePeer:
 
 
 def build_resnet(memory_format: str, name: str = "resnet18", device: str = "cuda") -> tuple[nn.Module, Optimizer]:
-    options = config.load(overrides=[f"model.name={name}"]).model
+    options = load(overrides=[f"model.name={name}"]).model
     model: Any = models.build(options, in_shape=(3, 32, 32), num_classes=10, seed=0)
     model.to(device, memory_format=getattr(torch, memory_format))
     return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.state.training_state import StateShape, TrainingState
 from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSettings

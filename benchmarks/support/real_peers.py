@@ -18,7 +18,7 @@ from typing import Any, Literal
 import psutil
 import torch
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from ray_gossip.state.training_state import StateShape

@@ -9,7 +9,8 @@ from sklearn.datasets import load_digits, load_wine
 from torch import Tensor, nn, optim
 from torch.nn import functional
 
-from ray_gossip import config, data
+from ray_gossip import data
+from ray_gossip.config.loading import load
 from ray_gossip.models.gpt import GPT
 from ray_gossip.models.resnet7 import ResNet7
 from support.python_manual import TEXT
@@ -247,7 +248,7 @@ RECIPES = {each.__name__: each for each in (*Recipe.__subclasses__(), WideTransf
 @functools.cache
 def _load_cifar10() -> tuple[Tensor, Tensor]:
     """Returns the rows for training and for testing: the bytes of an image, followed by its label."""
-    images = data.load(config.load(overrides=["data.name=cifar10", "data.download=true"]).data)
+    images = data.load(load(overrides=["data.name=cifar10", "data.download=true"]).data)
     return (
         torch.column_stack([images.train_inputs.flatten(1), images.train_labels.byte()]),
         torch.column_stack([images.test_inputs.flatten(1), images.test_labels.byte()]),

@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ray_gossip
 from ray_gossip import data
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 
 OVERFLOW_STEP = 20
 BATCH_SIZE = 128  # of all ranks together

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from hivemind.p2p import P2P
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.swarm.access.identity import ListenOptions
 from support.peers import WAIT_S, Peer, Phase, call_all, train_all

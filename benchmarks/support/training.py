@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from ray_gossip import data, models
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 
 
 class Paced(nn.Module):

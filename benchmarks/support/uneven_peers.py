@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ray_gossip import models
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.loop.session import current_session
 
 

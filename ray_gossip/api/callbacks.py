@@ -15,7 +15,7 @@ from ray_gossip.api.result import Result
 from ray_gossip.errors import SwarmError, first_line
 from ray_gossip.events.records import Evaluation, PeerLost, Record, Reported
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 
 _LOG = logging.getLogger(__name__)
 

@@ -23,9 +23,10 @@ from ray_gossip.api.ray_train import (
 )
 from ray_gossip.api.result import Checkpoint, Result
 from ray_gossip.api.script_runs import ScriptRuns
-from ray_gossip.config import Config, parse, to_config
 from ray_gossip.config.factory import Factories, Factory, bind_loop_arguments, qualified_name
+from ray_gossip.config.loading import to_config
 from ray_gossip.config.masking import remember_secrets
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
@@ -34,7 +35,7 @@ from ray_gossip.system.interrupts import exit_on_sigterm
 from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.system.storage import dirname, is_uri, join_path, path_outlives_ray_job
-from ray_gossip.telemetry import Summary
+from ray_gossip.telemetry.state.summary import Summary
 
 if TYPE_CHECKING:
     from ray_gossip.tuning.trial import WithinTrial

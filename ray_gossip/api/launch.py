@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.checkpoints.best import check_best_by_metric_is_measured, objective_with_usual_direction
-from ray_gossip.config import Config, check_no_masked_secrets
 from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.config.masking import check_no_masked_secrets
+from ray_gossip.config.schema import Config
 from ray_gossip.driver import preflight
 from ray_gossip.driver.preflight import raise_first_fatal_finding
 from ray_gossip.driver.resume import (
@@ -33,12 +34,14 @@ from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
 from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import announce_run_dir
 from ray_gossip.system.storage import escape_uri, is_uri
-from ray_gossip.telemetry import Summary, SwarmState, read_run_config, replay_run
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, moved_from, read_lease_file
 from ray_gossip.telemetry.outputs.console import ProgressView, open_progress_view
 from ray_gossip.telemetry.outputs.status_text import print_summary
 from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
 from ray_gossip.telemetry.outputs.trackers.uploads import upload_ended_run
+from ray_gossip.telemetry.replay import read_run_config, replay_run
+from ray_gossip.telemetry.state.summary import Summary
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.text import format_count
 from ray_gossip.tuning.sampling import configs_to_validate
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep

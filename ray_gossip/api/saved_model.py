@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from ray_gossip import data, models
-from ray_gossip.config import Config
 from ray_gossip.config.factory import Factory
+from ray_gossip.config.schema import Config
 from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import ConfigError, UserError, first_line, to_masked_printable_line
 from ray_gossip.models.inputs import update_pretrained_cfg

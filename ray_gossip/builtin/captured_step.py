@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.data import Batch, Batches
 from ray_gossip.state.tensors.cuda_graph import CudaGraph, supports_graphs
 

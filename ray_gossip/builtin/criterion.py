@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from ray_gossip.config import TrainConfig
 from ray_gossip.config.factory import CALLED_WITH, call_user_function, import_checked_function
+from ray_gossip.config.train import TrainConfig
 from ray_gossip.data import IGNORED, Dataset
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.notifier import Notifier

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from ray_gossip.builtin.criterion import BatchSum, Criterion, EvaluationResult, map_tensors, mean_over_batches
-from ray_gossip.config import Config
 from ray_gossip.config.data import EvaluatedSplit
+from ray_gossip.config.schema import Config
 from ray_gossip.data import Batch, Dataset, Normaliser, batches_of
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import ConfusionCounts, Statistics

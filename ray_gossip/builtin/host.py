@@ -14,8 +14,8 @@ from ray_gossip.builtin.loop import finish_averaged_model, train
 from ray_gossip.builtin.optimizer import build_optimizer
 from ray_gossip.builtin.trainer import Trainer, build_model_state, select_shard
 from ray_gossip.checkpoints.manifest import ResumeSource
-from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
+from ray_gossip.config.schema import Config
 from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Progress

@@ -9,8 +9,9 @@ from torch import Tensor, nn
 
 from ray_gossip.builtin.criterion import Criterion
 from ray_gossip.builtin.evaluation import Evaluator
-from ray_gossip.config import Config, TrainConfig
 from ray_gossip.config.factory import call_user_function
+from ray_gossip.config.schema import Config
+from ray_gossip.config.train import TrainConfig
 from ray_gossip.data import Dataset, count_not_finite, describe_not_finite
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.state.eval_mode import eval_mode, training_batch_norm_layers

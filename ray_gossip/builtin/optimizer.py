@@ -12,9 +12,10 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from ray_gossip.config import Config, OptimizerConfig
 from ray_gossip.config.error_text import masked_repr, suggest_names
 from ray_gossip.config.factory import call_factory
+from ray_gossip.config.optimizer import OptimizerConfig
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.state.optimizers.eager import avoid_dynamo_import
 

@@ -6,7 +6,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from ray_gossip.config import TrainConfig
+from ray_gossip.config.train import TrainConfig
 from ray_gossip.errors import OverflowsError
 
 _MOST_SKIPPED = 40  # in a row: torch's scale begins at 2**16 and is halved each time

@@ -22,8 +22,8 @@ from ray_gossip.builtin.losses import RunningLoss
 from ray_gossip.builtin.model_checks import check_model
 from ray_gossip.builtin.optimizer import build_optimizer, fuse_optimizer
 from ray_gossip.builtin.optimizer_step import OptimizerStepper
-from ray_gossip.config import Config
 from ray_gossip.config.data import EvaluatedSplit
+from ray_gossip.config.schema import Config
 from ray_gossip.data import Batch, Batches, Dataset, batches_of, deal
 from ray_gossip.data.mixup import check_can_mix, mix_batch
 from ray_gossip.errors import ConfigError, DataError

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 
 from ray_gossip.checkpoints.manifest import Manifest
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 
 _USUAL_DIRECTIONS = {

@@ -24,7 +24,7 @@ from ray_gossip.checkpoints.manifest import (
 )
 from ray_gossip.checkpoints.parting import SAME_STOP_S, list_checkpoints, prune_parting_saves
 from ray_gossip.checkpoints.position import merge_positions_by_loader
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import first_line, mask_secrets_for_printing
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.pauses import Pauses

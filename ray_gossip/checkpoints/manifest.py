@@ -13,7 +13,8 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
 
-from ray_gossip.config import Config, mask_secrets
+from ray_gossip.config.masking import mask_secrets
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import first_line, mask_secrets_for_printing
 from ray_gossip.events.records import Saved, validate_dataclass
 from ray_gossip.migrations import FORMAT, check_format

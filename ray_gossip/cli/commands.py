@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TextIO
 
-from ray_gossip import config as configs
 from ray_gossip.cli.config_arguments import (
     extend_module_path,
     load_config,
@@ -27,8 +26,10 @@ from ray_gossip.cli.config_arguments import (
     resolve_config_arguments,
     split_config_arguments,
 )
-from ray_gossip.config import Config
-from ray_gossip.config.section import UNLIMITED
+from ray_gossip.config.loading import load, load_unvalidated_tree
+from ray_gossip.config.masking import check_no_masked_secrets
+from ray_gossip.config.schema import Config
+from ray_gossip.config.section import UNLIMITED, flags_by_key
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
@@ -45,7 +46,7 @@ FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault i
 STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
 _SWEEP_STOP_S = TRIAL_CLEANUP_S + 15.0  # the report is written after the trials have ended
 LOCAL_PEERS_PER_NODE = 8  # its default for gossip.schedule=local, which needs several
-OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
+OPTION_KEYS = [key for key, meaning in flags_by_key(Config).items() if meaning.option]
 
 _MAX_FAULTS_PER_PEER_HOUR = 3600
 _TEMPLATES = ("config.yaml", "train.py")
@@ -175,7 +176,7 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
     require_torch("plan")
     from ray_gossip.cli.plan import prediction, report
     from ray_gossip.cli.status import latest_run_dir
-    from ray_gossip.telemetry import dump_json
+    from ray_gossip.telemetry.run_log import dump_json
 
     stream = _progress_stream(options)
     bytes_per_s = 1e6 / 8 * (options.bandwidth or MBIT_PER_S)
@@ -254,11 +255,11 @@ def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bo
     from ray_gossip.tuning import sweep as sweeps
 
     file, overrides = resolve_config_arguments(options.config)
-    tree = configs.load_unvalidated_tree(file, overrides)
+    tree = load_unvalidated_tree(file, overrides)
     is_sweep = not {"space", "tune"}.isdisjoint(tree)
     if options.resume and file is None:
         with contextlib.suppress(ConfigError):  # the overrides may be valid only with the saved config
-            return None, sweeps.load(None, overrides).base if is_sweep else configs.load(None, overrides), is_sweep
+            return None, sweeps.load(None, overrides).base if is_sweep else load(None, overrides), is_sweep
         return None, Config(), is_sweep
     if is_sweep:
         sweep = sweeps.load(file, overrides)
@@ -266,8 +267,8 @@ def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bo
         sweep.sample_points()  # raises for a variant whose keys contradict each other
         config = sweep.base
     else:
-        config = configs.load(file, overrides)
-        configs.check_no_masked_secrets(config)
+        config = load(file, overrides)
+        check_no_masked_secrets(config)
     if file is not None and config.module_path == str(file.parent.resolve()):
         raise ConfigError(f"{file} names modules in its folder, but the job gets only the current one: change folders")
     from ray_gossip.driver import preflight
@@ -360,8 +361,8 @@ def handle_status(options: Namespace, _: GracefulStop) -> int:
 def handle_stop(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.api import launch
     from ray_gossip.cli import status
-    from ray_gossip.telemetry import replay_run
     from ray_gossip.telemetry.lease_file import read_lease_file
+    from ray_gossip.telemetry.replay import replay_run
 
     place, stream = options.run_dir, failsafe_stream(sys.stdout)
     if options.address is not None or _is_job_id(place):  # only the dashboard may be in reach

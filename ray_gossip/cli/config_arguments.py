@@ -12,9 +12,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from ray_gossip import config as configs
-from ray_gossip.config import Config
-from ray_gossip.config.loading import MAX_BYTES
+from ray_gossip.config.loading import MAX_BYTES, load, load_unvalidated_tree
+from ray_gossip.config.masking import check_no_masked_secrets
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
@@ -35,7 +35,7 @@ def resolve_config_arguments(arguments: Sequence[str]) -> tuple[Path | None, lis
     name, overrides = split_config_arguments(arguments)
     extend_module_path(None)
     file = None if name is None else _local_file(name)
-    tree = configs.load_unvalidated_tree(file, overrides)
+    tree = load_unvalidated_tree(file, overrides)
     if file is not None:
         folder, cwd = file.parent.resolve(), Path.cwd()
         if (
@@ -52,9 +52,9 @@ def resolve_config_arguments(arguments: Sequence[str]) -> tuple[Path | None, lis
 
 
 def load_config(arguments: Sequence[str], *, needs_secrets: bool = True) -> Config:
-    config = configs.load(*resolve_config_arguments(arguments))
+    config = load(*resolve_config_arguments(arguments))
     if needs_secrets:
-        configs.check_no_masked_secrets(config)
+        check_no_masked_secrets(config)
     return config
 
 

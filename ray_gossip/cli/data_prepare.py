@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import MofNCompleteColumn, Progress
 
 from ray_gossip import data
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.images import FileImages
 from ray_gossip.errors import DataError, to_masked_printable_line
 from ray_gossip.text import format_count

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ray_gossip.checkpoints.best import check_best_by_metric_is_measured
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.driver import preflight
 from ray_gossip.driver.cluster import connect_or_start_ray
 from ray_gossip.driver.node_checks import MISSING, NodeFacts, NodeReport, examine_nodes, package_versions

@@ -12,9 +12,9 @@ from typing import TextIO
 from ray_gossip.cli.status import open_run
 from ray_gossip.errors import ConfigError
 from ray_gossip.system.storage import is_uri, join_path, list_files, reraise_as_config_error
-from ray_gossip.telemetry import Replayer
 from ray_gossip.telemetry.outputs.log_files import LOG_FOLDER, PART_NAME, find_logs, peer_log_name
 from ray_gossip.telemetry.outputs.peer_output import escape_control_characters
+from ray_gossip.telemetry.replay import Replayer
 
 _BLOCK_BYTES = 2**16
 _START_S = 120.0  # for a job that was just submitted to write its first files

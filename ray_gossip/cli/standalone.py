@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.api.launch import new_run_id
-from ray_gossip.config import Config, mask_secrets_in_cli_argument
 from ray_gossip.config.faults import FaultsConfig
+from ray_gossip.config.loading import mask_secrets_in_cli_argument
+from ray_gossip.config.schema import Config
 from ray_gossip.config.unused_settings import setting_notices
 from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_printable_line
@@ -24,9 +25,10 @@ from ray_gossip.swarm.access.secret_file import OPTION, secret_for_swarm, store_
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.repeating import repeat_in_thread
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.console import open_progress_view
 from ray_gossip.telemetry.outputs.status_text import print_summary
+from ray_gossip.telemetry.run_log import RunLog
 from ray_gossip.text import shell_command
 
 if TYPE_CHECKING:

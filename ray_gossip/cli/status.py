@@ -26,8 +26,8 @@ from ray_gossip.checkpoints.manifest import (
     latest_committed_step,
 )
 from ray_gossip.checkpoints.parting import list_checkpoints
-from ray_gossip.config import mask_secrets
 from ray_gossip.config.loading import dotted_items
+from ray_gossip.config.masking import mask_secrets
 from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
@@ -36,7 +36,6 @@ from ray_gossip.system.folders import has_dead_driver
 from ray_gossip.system.mirror import Mirror, location
 from ray_gossip.system.ray_job import run_command
 from ray_gossip.system.storage import is_uri, join_path, reraise_as_config_error
-from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, dump_json, read_run_config, replay_run
 from ray_gossip.telemetry.outputs.console import open_console, peer_table, warning_lines
 from ray_gossip.telemetry.outputs.status_text import (
     averaging_lines,
@@ -46,8 +45,10 @@ from ray_gossip.telemetry.outputs.status_text import (
     indirect_connection_lines,
     result_lines,
 )
-from ray_gossip.telemetry.replay import read_records_backwards
+from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, read_run_config, replay_run
+from ray_gossip.telemetry.run_log import dump_json
 from ray_gossip.telemetry.state.summary import mean_metrics
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds
 from ray_gossip.text import format_count
 from ray_gossip.tuning.names import format_value

@@ -32,7 +32,7 @@ from requests.exceptions import ChunkedEncodingError, JSONDecodeError, RequestEx
 
 import ray_gossip
 from ray_gossip.cli.config_arguments import SUBMITTED
-from ray_gossip.config import mask_secrets_in_cli_argument
+from ray_gossip.config.loading import mask_secrets_in_cli_argument
 from ray_gossip.errors import (
     SwarmError,
     UserError,

@@ -30,7 +30,7 @@ from types import ModuleType
 
 import torch
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable, signature_or_none
 from ray_gossip.data.archives import download_archive
 from ray_gossip.data.augment import Normaliser, augmentation

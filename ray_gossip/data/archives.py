@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from pathlib import Path
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.node_cache import data_root, node_lock
 from ray_gossip.errors import DataError, first_line
 from ray_gossip.system.downloads import DownloadProgress, count_arrived_bytes, fetch_file

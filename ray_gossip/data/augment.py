@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.dataset import Scale
 from ray_gossip.errors import ConfigError
 from ray_gossip.images.transforms import Augmentation

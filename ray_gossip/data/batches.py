@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.augment import Augmenter, Normaliser, UnaugmentedInputs, augmentation, copy_to_device
 from ray_gossip.data.dataset import Dataset, Scale
 from ray_gossip.data.host_augment import HostAugmenter

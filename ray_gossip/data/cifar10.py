@@ -10,7 +10,7 @@ import torch
 from torchvision.datasets import CIFAR10
 from torchvision.datasets.utils import check_integrity
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress, Scale
 from ray_gossip.data.description import DataDescription
 from ray_gossip.data.node_cache import data_root

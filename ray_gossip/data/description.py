@@ -12,7 +12,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.augment import Normaliser
 from ray_gossip.data.dataset import Dataset, Scale
 from ray_gossip.errors import ConfigError

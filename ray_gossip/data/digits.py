@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress
 from ray_gossip.errors import DataError
 

@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.dataset import IMAGENET_SCALE, Dataset, OnProgress
 from ray_gossip.data.images import FileImages, FileList, describe_cropping
 from ray_gossip.data.node_cache import data_root

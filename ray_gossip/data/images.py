@@ -17,8 +17,7 @@ from numpy.typing import NDArray
 from PIL import Image
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
-from ray_gossip.config.data import FOLDER_IMAGE_SIZE
+from ray_gossip.config.data import FOLDER_IMAGE_SIZE, DataConfig
 from ray_gossip.errors import DataError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.images.decoding import decode

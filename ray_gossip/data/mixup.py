@@ -10,7 +10,7 @@ import math
 import numpy as np
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.dataset import Dataset
 from ray_gossip.errors import ConfigError
 

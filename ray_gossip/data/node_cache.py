@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from filelock import BaseFileLock, FileLock, Timeout
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.errors import DataError
 from ray_gossip.system.storage import write_atomically
 

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.errors import ConfigError
 
 _MAX_SHARDS_IN_BLOCK = 10  # among more, nearly every draw would have a shard that is too small

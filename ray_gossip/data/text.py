@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress
 from ray_gossip.system.text_files import read_text
 

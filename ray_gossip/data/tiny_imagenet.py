@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from PIL import Image
 
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.dataset import IMAGENET_SCALE, Dataset, OnProgress
 from ray_gossip.data.description import DataDescription
 from ray_gossip.data.node_cache import DecodeJob, Images, data_root, has_intact_cache, load_or_build_cache

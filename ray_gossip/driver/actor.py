@@ -24,8 +24,8 @@ from ray.util import get_node_ip_address
 
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.place_access import DIRECT
-from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
+from ray_gossip.config.schema import Config
 from ray_gossip.driver.checkpoint_relay import RelayedAccess
 from ray_gossip.driver.fault_injection import apply_fault
 from ray_gossip.driver.outbox import Outbox, Reports

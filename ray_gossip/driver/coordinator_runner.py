@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import Notice, Record, Saved
 from ray_gossip.system.outages import Patience
 from ray_gossip.system.storage import is_uri

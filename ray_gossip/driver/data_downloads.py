@@ -9,7 +9,7 @@ from typing import Any
 
 import ray
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.driver.actor import get_or_none, ready_object_refs
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.supervised_peer import SupervisedPeer

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from ray_gossip.config import TIMED_FAULTS, FaultsConfig
+from ray_gossip.config.faults import TIMED_FAULTS, FaultsConfig
 from ray_gossip.events.records import Fault
 from ray_gossip.swarm.access.identity import network_process_name
 

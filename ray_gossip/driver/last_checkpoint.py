@@ -13,7 +13,7 @@ from typing import Any
 import ray
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.driver.actor import PeerDescription, get_or_none, ready_object_refs
 from ray_gossip.events.records import Notice, PeerLost, Progress, Record
 

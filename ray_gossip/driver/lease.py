@@ -29,8 +29,8 @@ from ray import cloudpickle
 from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.config.schema import Config
 from ray_gossip.driver.checkpoint_relay import relay_name
 from ray_gossip.driver.cluster import DETACHED
 from ray_gossip.driver.last_checkpoint import last_checkpoint_s, save_last_checkpoint

@@ -23,7 +23,8 @@ from typing import Any
 
 import ray
 
-from ray_gossip.config import Config, SwarmConfig
+from ray_gossip.config.schema import Config
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.driver.cluster import live_nodes, on_node
 from ray_gossip.driver.lease import source_digest
 from ray_gossip.driver.resources import LIST_GPUS_TIMEOUT_S, Gpu, Node, list_gpus, num_peers_that_fit, peer_bundle

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ray_gossip.checkpoints.manifest import ResumeSource
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.driver.checkpoint_relay import CheckpointRelay, RelayedAccess
 from ray_gossip.driver.output import OutputCollector
 from ray_gossip.driver.placement import Placement

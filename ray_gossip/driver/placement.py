@@ -23,7 +23,7 @@ from ray.util.placement_group import (
 )
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.driver.actor import PeerActor
 from ray_gossip.driver.cluster import (
     DETACHED,

@@ -13,10 +13,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ParamSpec
 
-from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.config.own_groups import label_components
+from ray_gossip.config.schema import Config
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.driver.resources import Gpu, check_swarm_fits, list_gpus, local_machine_resources
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames
 from ray_gossip.driver.user_code_checks import (
@@ -29,7 +30,8 @@ from ray_gossip.mixing import schedule
 from ray_gossip.system import storage
 from ray_gossip.system.folders import check_writable
 from ray_gossip.system.text_files import list_paths, read_text
-from ray_gossip.telemetry import RUN_FILES, has_untrained_run
+from ray_gossip.telemetry.earlier_runs import has_untrained_run
+from ray_gossip.telemetry.run_log import RUN_FILES
 
 _P = ParamSpec("_P")
 

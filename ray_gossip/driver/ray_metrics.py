@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 from ray.util.metrics import Counter, Gauge, Histogram
 
 from ray_gossip.events.records import PeerLost, Record, RoundReport, RoundSummary
-from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
+from ray_gossip.telemetry.state.summary import mean_metrics
+from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmState
 
 _EVERY_S = 2.0  # computing the gauges takes a while in a large swarm
 _MAX_LABEL = 255  # characters that Ray's exporter accepts

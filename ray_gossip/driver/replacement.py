@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.driver.supervised_peer import PeerLifecycle, SupervisedPeer
 
 STABLE_S = 60.0  # training for this long resets a peer's count of consecutive replacements

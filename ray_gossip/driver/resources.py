@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.errors import ResourceError
 from ray_gossip.system.usage import count_cores
 from ray_gossip.text import format_count

@@ -22,16 +22,17 @@ from ray_gossip.checkpoints.manifest import (
 from ray_gossip.checkpoints.parting import holds_checkpoint_files, list_checkpoints
 from ray_gossip.checkpoints.position import SavedPosition
 from ray_gossip.checkpoints.shared_root import SharedCheckpointRoot
-from ray_gossip.config import (
-    Config,
-    keys_with_masked_secrets,
+from ray_gossip.config.loading import (
+    dotted_items,
+    load,
+    load_onto,
     load_unvalidated_tree,
-    mask_secrets,
-    masked_config,
     replace_values,
     to_config,
+    with_absolute_paths,
 )
-from ray_gossip.config.loading import dotted_items, load, load_onto, with_absolute_paths
+from ray_gossip.config.masking import keys_with_masked_secrets, mask_secrets, masked_config
+from ray_gossip.config.schema import Config
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
@@ -40,9 +41,14 @@ from ray_gossip.migrations import FormatError
 from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import resume_command
 from ray_gossip.system.storage import is_ray_job, is_uri, join_path
-from ray_gossip.telemetry import Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
-from ray_gossip.telemetry.earlier_runs import has_untrained_run, read_summary_of_model
-from ray_gossip.telemetry.state.summary import result_paths
+from ray_gossip.telemetry.earlier_runs import (
+    archive_earlier_attempt,
+    has_untrained_run,
+    read_summary_of_model,
+    remove_untrained_run,
+)
+from ray_gossip.telemetry.replay import read_run_config
+from ray_gossip.telemetry.state.summary import Summary, result_paths
 from ray_gossip.text import format_count, shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set

@@ -15,8 +15,9 @@ import ray
 from ray.util.placement_group import PlacementGroup
 
 from ray_gossip import __version__
-from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
 from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.config.masking import keys_with_masked_secrets, masked_config
+from ray_gossip.config.schema import Config
 from ray_gossip.config.unused_settings import setting_notices
 from ray_gossip.driver.checkpoint_relay import CheckpointRelay
 from ray_gossip.driver.coordinator_runner import CoordinatorRunner
@@ -48,11 +49,15 @@ from ray_gossip.system.log import configure_logger
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri, reraise_as_config_error
 from ray_gossip.system.user_modules import changed_modules
-from ray_gossip.telemetry import News, Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.telemetry.earlier_runs import restore_results, set_results_aside
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, lease_name
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.log_files import DriverLogHandler
 from ray_gossip.telemetry.outputs.status_text import format_events
+from ray_gossip.telemetry.replay import restore_observer
+from ray_gossip.telemetry.run_log import RunLog
+from ray_gossip.telemetry.state.summary import Summary, mean_metrics
+from ray_gossip.telemetry.state.swarm_state import News, SwarmState
 from ray_gossip.text import format_count, shell_command
 
 logger = logging.getLogger(__name__)

@@ -24,8 +24,8 @@ from typing import IO, Any
 import ray
 
 from ray_gossip.checkpoints.manifest import ResumeSource
-from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.config.schema import Config
 from ray_gossip.driver.actor import PeerFailure, describe_peer_loss, get_or_none, pack_user_code, ready_object_refs
 from ray_gossip.driver.checkpoint_relay import CheckpointRelay
 from ray_gossip.driver.data_downloads import DownloadMonitor

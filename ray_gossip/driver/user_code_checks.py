@@ -19,7 +19,7 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
-from ray_gossip.config import Config, DataConfig, parse
+from ray_gossip.config.data import DataConfig
 from ray_gossip.config.factory import (
     CALLED_WITH,
     NAMED,
@@ -31,6 +31,7 @@ from ray_gossip.config.factory import (
     is_missing_module,
     signature_or_none,
 )
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.system.installation import has_torch
 

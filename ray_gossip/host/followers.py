@@ -23,7 +23,7 @@ import torch
 from torch import distributed
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.state.ranks.rank_group import COLLECTIVE_TIMEOUT, RankGroup
 from ray_gossip.state.tensors.device import collective_backend

@@ -7,8 +7,8 @@ import sys
 import traceback
 from typing import Any
 
-from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories, bind_loop_arguments, import_callable
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.state.sharded_state import is_sharded

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.pauses import PAUSE_MARGIN
 from ray_gossip.events.records import Paused, Progress

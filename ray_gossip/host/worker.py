@@ -20,8 +20,8 @@ from ray_gossip.builtin.host import BuiltinLoop
 from ray_gossip.checkpoints.manifest import Manifest, ResumeSource
 from ray_gossip.checkpoints.place_access import DIRECT, PlaceAccess
 from ray_gossip.checkpoints.writer import CheckpointSaver, has_non_finite_parameters
-from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import DivergedError, SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import (

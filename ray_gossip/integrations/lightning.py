@@ -17,8 +17,8 @@ from ray_gossip.integrations.trainer_peer import (
     infer_batch_size,
     peer_folder_name,
 )
-from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import note_sign_of_life
+from ray_gossip.loop.shard import shard_of
 from ray_gossip.state.optimizers.eager import exclude_from_compilation
 from ray_gossip.state.optimizers.overflows import OverflowFilter
 from ray_gossip.state.sharded_state import reshard

@@ -21,7 +21,7 @@ from torch.utils.data import (
 )
 
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.loop import LoopPeer
+from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import check_not_a_shard
 from ray_gossip.loop.work.loader import FAILED_IN_OTHER_RANK, PeerLoader, ReservedBatch
 from ray_gossip.loop.work.schedule_follower import ScheduleFollower

@@ -11,7 +11,8 @@ from torch.optim import Optimizer
 
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
-from ray_gossip.loop import LoopPeer, join
+from ray_gossip.loop.join_swarm import join
+from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
 
 PREFIX = "gossip/"  # of the metrics for a trainer's own loggers

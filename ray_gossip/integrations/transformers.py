@@ -18,8 +18,8 @@ from transformers.optimization import GreedyLR
 from ray_gossip.errors import UserError
 from ray_gossip.integrations.trainer_loader import TrainerLoader
 from ray_gossip.integrations.trainer_peer import TrainerPeer, check_data_parallel, peer_folder_name
-from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current_session, note_sign_of_life
+from ray_gossip.loop.shard import shard_of
 from ray_gossip.system.patch_targets import check_patch_targets
 
 # Suffixes of the metrics about speed, which get no curves.

@@ -19,8 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from ray_gossip.config import Config, GossipConfig, to_config
 from ray_gossip.config.error_text import suggest_names
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.loading import to_config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from ray_gossip.loop.join_swarm import join

@@ -10,7 +10,7 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import UserError
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.ranks.rank_group import RankGroup

@@ -14,7 +14,8 @@ from weakref import WeakKeyDictionary, WeakSet
 from torch import distributed, nn
 from torch.optim import Optimizer
 
-from ray_gossip.config import Config, replace_values, to_config
+from ray_gossip.config.loading import replace_values, to_config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import UserError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice

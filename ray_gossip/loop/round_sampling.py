@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.causes import Causes
 from ray_gossip.events.records import (
     NUM_DETAILED_PEERS,

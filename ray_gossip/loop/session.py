@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import CheckpointSaver
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import UserError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import (

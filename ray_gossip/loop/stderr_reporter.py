@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Mapping, Sequence
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
@@ -15,7 +15,8 @@ from ray_gossip.loop.round_sampling import summarize_rounds
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.telemetry import Observer, format_peers
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.state.symptom_tally import format_peers
 from ray_gossip.telemetry.warnings.advice import advice_for_final_round
 
 _FIRST_ROUNDS, _SAMPLE_S = 32, 1.0  # the detectors see the first 32 rounds, then one complete round a second

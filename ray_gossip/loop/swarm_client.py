@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.notifier import Notifier
@@ -40,8 +40,8 @@ from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.swarm.pacing.slow_links import SlowLinkNotice
 from ray_gossip.swarm.pacing.speeds import SpeedMeter
 from ray_gossip.system.outages import OUTAGE_S
-from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state.swarm_state import without_sketches
+from ray_gossip.telemetry.state.symptom_tally import format_peers
 
 
 class SwarmStatus(NamedTuple):

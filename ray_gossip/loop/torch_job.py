@@ -18,7 +18,7 @@ from torch.distributed.algorithms.join import JoinHook
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from ray_gossip.config import to_config
+from ray_gossip.config.loading import to_config
 from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.loop.ddp_hooks import REPLACED_METHODS
 from ray_gossip.loop.gradient_join import GradientJoinHook

@@ -14,8 +14,8 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from ray_gossip.config import ModelConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable
+from ray_gossip.config.model import ModelConfig
 from ray_gossip.errors import ConfigError
 from ray_gossip.models import libraries
 from ray_gossip.models.freezing import freeze

@@ -8,7 +8,7 @@ from statistics import fmean
 
 from torch import nn
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.data import Dataset, Scale
 from ray_gossip.data.description import DataDescription
 from ray_gossip.models import libraries

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from ray_gossip.config import ModelConfig
+from ray_gossip.config.model import ModelConfig
 from ray_gossip.data import Scale
 from ray_gossip.errors import ConfigError, UserError, first_line
 from ray_gossip.models.fitting import load_what_fits

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torchvision.models.resnet import BasicBlock, Bottleneck, ResNet
 
-from ray_gossip.config import ModelConfig
+from ray_gossip.config.model import ModelConfig
 
 # From this image size on, a max-pool after the stem keeps the cost at that of 32x32 images.
 _MAX_POOL_MIN_SIZE = 64

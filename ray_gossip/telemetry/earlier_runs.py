@@ -9,7 +9,8 @@ from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
 
-from ray_gossip.config import mask_secrets, parse_config_text, write_yaml
+from ray_gossip.config.loading import parse_config_text, write_yaml
+from ray_gossip.config.masking import mask_secrets
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress, Reported, RoundReport
 from ray_gossip.migrations.runs import upgrade_summary

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import Notice, PeerFinished, PeerLost, Record
 from ray_gossip.telemetry.recovery import RecoveryTracker
 from ray_gossip.telemetry.state.swarm_state import SwarmState

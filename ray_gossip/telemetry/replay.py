@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from ray_gossip.config import Config, load
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
 from ray_gossip.migrations import FormatError

@@ -15,8 +15,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
-from ray_gossip.config import dump
-from ray_gossip.config.loading import with_absolute_paths
+from ray_gossip.config.loading import dump, with_absolute_paths
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from ray_gossip.config import Config, replace_values
+from ray_gossip.config.loading import replace_values
+from ray_gossip.config.schema import Config
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.tuning.conditions import LINK_KEYS
 from ray_gossip.tuning.settings import SweepConfig

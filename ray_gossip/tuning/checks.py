@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from importlib.util import find_spec
 
-from ray_gossip import config as configs
-from ray_gossip.config import Config, flags_by_key
+from ray_gossip.config.loading import check_value, replace_values
+from ray_gossip.config.schema import Config
+from ray_gossip.config.section import flags_by_key
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning.conditions import is_condition_key
 from ray_gossip.tuning.points import SearchSpace
@@ -71,7 +72,7 @@ def _check_variants(sweep: SearchSpace) -> None:
             raise ConfigError(f"tune.variants.{name}: the built-in loop and a train.loop have other metrics; use one")
         try:
             for key, value in sweep.values_of_variant(name).items():
-                configs.check_value(sweep.base, key, value)
+                check_value(sweep.base, key, value)
         except ConfigError as error:
             raise ConfigError(f"tune.variants.{name}: {error}") from None
 
@@ -117,7 +118,7 @@ def _check_trials_comparable(sweep: SearchSpace) -> None:
         if (lengths := sweep.space.get(key)) is None:
             continue
         for length in sorted(filter(None, lengths.values_to_validate())):  # with null, the other key sets the length
-            if (configs.replace_values(sweep.base, {key: length}).num_swarm_steps or needed) < needed:
+            if (replace_values(sweep.base, {key: length}).num_swarm_steps or needed) < needed:
                 raise ConfigError(
                     f"space.{key}={length} is below the {needed} local steps at which {scheduler} first compares; "
                     "raise it, or lower tune.grace_steps and train.eval_every"

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from ray.tune.execution.tune_controller import TuneController
 from ray.tune.experiment import Trial
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.driver.placement import WaitForRoom
 from ray_gossip.errors import SwarmError
 from ray_gossip.system.environment import TRIAL_CLEANUP_S

@@ -8,7 +8,7 @@ from statistics import fmean
 
 from ray_gossip.config.emulate import EmulateConfig
 from ray_gossip.mixing.ddp_time import ddp_step_s
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.tuning.measurements import Measurement
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from ray.tune import Callback
 from ray.tune.experiment import Trial
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError, first_line
 from ray_gossip.system import storage
 from ray_gossip.system.mirror import Mirror, describe_rescue

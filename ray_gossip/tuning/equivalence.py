@@ -11,7 +11,8 @@ import json
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from ray_gossip.config import Config, GossipConfig
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import Config
 from ray_gossip.config.unused_settings import skipped_settings
 
 _REASONS = {

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from statistics import median
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.tuning.baselines import VARIANT, Point, variant_of
 from ray_gossip.tuning.hardware import timing_doubts
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, distinct_trials

@@ -9,8 +9,8 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ray_gossip.config import Config
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.config.schema import Config
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.text import format_count
 
 

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from ray_gossip.events.records import ClockReading, Evaluation, PeerFinished, PeerStarted, Progress, Record, Reported
-from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
+from ray_gossip.telemetry.state.summary import mean_metrics
+from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmState
 from ray_gossip.tuning.swarm_clock import SwarmClock, join_clocks
 
 _MAX_LEAD = 10_000  # measurements that are kept of a peer that is ahead of the others

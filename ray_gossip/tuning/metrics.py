@@ -46,7 +46,8 @@ from dataclasses import replace
 
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import ConfigError
-from ray_gossip.telemetry import Summary, SwarmState
+from ray_gossip.telemetry.state.summary import Summary
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.tuning.ddp_costs import DdpCosts, slowest_compute_s
 from ray_gossip.tuning.measurements import Measurement, core_wait_share, measure_now
 from ray_gossip.tuning.settings import (

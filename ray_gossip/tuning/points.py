@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from ray_gossip import config as configs
-from ray_gossip.config import Config, SwarmConfig
-from ray_gossip.config.loading import EXCLUSIVE_KEYS
+from ray_gossip.config.loading import EXCLUSIVE_KEYS, replace_values
+from ray_gossip.config.masking import mask_secrets
+from ray_gossip.config.schema import Config
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.config.unused_settings import side_effect_notices, skipped_settings
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import space as spaces
@@ -79,7 +80,7 @@ class SearchSpace:
                 values[key] = real
         values |= self.values_of_variant(variant_of(point))
 
-        config = configs.replace_values(self.base, find_baseline(point).swarm_values(values, point))
+        config = replace_values(self.base, find_baseline(point).swarm_values(values, point))
         config.gossip.check_groups_fit(config.swarm.num_peers)
         return config
 
@@ -238,7 +239,7 @@ class SearchSpace:
     @cached_property
     def _real_and_masked_secrets(self) -> list[tuple[str, Any, Any]]:
         """The key, the real value and the masked one, for each value with a secret that a point may have."""
-        found = [(key, value, configs.mask_secrets(value, key)) for key, value in self.point_from_base_config().items()]
+        found = [(key, value, mask_secrets(value, key)) for key, value in self.point_from_base_config().items()]
         for key, each in self.space.items():
             if isinstance(each, Choice):
                 found += [(key, *pair) for pair in zip(each.values, each.with_masked_secrets(key).values, strict=True)]

@@ -14,13 +14,12 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from ray_gossip import config as configs
-from ray_gossip.config.loading import dump_changes
+from ray_gossip.config.loading import dump_changes, replace_values
 from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.migrations.sweeps import trials_of_outdated_report
 from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
-from ray_gossip.telemetry import dump_json
+from ray_gossip.telemetry.run_log import dump_json
 from ray_gossip.tuning.answer import answer
 from ray_gossip.tuning.baselines import BASELINES
 from ray_gossip.tuning.comparison import compare
@@ -191,7 +190,7 @@ def _best_config_files(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdi
 
 
 def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str], *, is_ddp_ahead: bool = False) -> str:
-    config = configs.replace_values(sweep.config(best.point), {"emulate": {}, "faults": {}})
+    config = replace_values(sweep.config(best.point), {"emulate": {}, "faults": {}})
     chosen = {key: value for key, value in best.point.items() if key not in dict(sweep.condition(best.point))}
 
     lines = ["The verdict of the sweep:"]

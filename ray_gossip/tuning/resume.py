@@ -7,9 +7,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from ray_gossip import config as configs
 from ray_gossip.config.error_text import masked_repr
-from ray_gossip.config.loading import dotted_items
+from ray_gossip.config.loading import dotted_items, load_unvalidated_tree, read_yaml
 from ray_gossip.errors import ConfigError
 from ray_gossip.migrations.sweeps import upgrade_sweep
 from ray_gossip.tuning import sweep as sweeps
@@ -35,7 +34,7 @@ def load_resumed_sweep(place: str | None, file: Path | None, overrides: Sequence
 
     tree = sweeps.read_saved_tree(place)
     if file is not None:
-        tree = upgrade_sweep(configs.load_unvalidated_tree(file), saved=tree)
+        tree = upgrade_sweep(load_unvalidated_tree(file), saved=tree)
     elif saved.settings.tune.scheduler == "none":
         tree["tune"]["scheduler"] = "auto"  # the first command may have keys that `none` would refuse
     requested = sweeps.load_tree(tree, overrides, auto_scheduler=saved.settings.tune.scheduler)
@@ -102,6 +101,6 @@ def _includes(new: Distribution, old: Distribution) -> bool:
 
 
 def _other_values(sweep: Sweep) -> dict[str, Any]:
-    tree = configs.read_yaml(sweep.dump())
+    tree = read_yaml(sweep.dump())
     del tree["space"], tree["tune"]["variants"], tree["tune"]["baselines"]
     return dict(dotted_items(tree))

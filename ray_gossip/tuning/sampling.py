@@ -8,7 +8,7 @@ import json
 import random
 from collections.abc import Iterable, Iterator, Sequence
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice
 from ray_gossip.text import format_count

@@ -7,8 +7,8 @@ from typing import Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from ray_gossip.config import Config, Section
-from ray_gossip.config.section import Args, Count, Positive
+from ray_gossip.config.schema import Config
+from ray_gossip.config.section import Args, Count, Positive, Section
 from ray_gossip.text import did_you_mean_suffix
 from ray_gossip.tuning.target import Score, Target
 from ray_gossip.tuning.variants import parse_variants

@@ -17,10 +17,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from ray_gossip import config as configs
-from ray_gossip.config import Config
 from ray_gossip.config.emulate import EmulateConfig
-from ray_gossip.config.loading import EXCLUSIVE_KEYS
+from ray_gossip.config.loading import EXCLUSIVE_KEYS, check_key, check_value
+from ray_gossip.config.masking import keys_with_masked_secrets, mask_secrets
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import MASK, ConfigError
 from ray_gossip.text import did_you_mean_suffix
 from ray_gossip.tuning.conditions import is_condition_key
@@ -53,8 +53,8 @@ class Choice:
         """Returns the values with their secrets masked. Each mask has its value's number, so that they still differ."""
         values = []
         for number, value in enumerate(self.values, start=1):
-            safe = configs.mask_secrets(value, key)
-            if safe != value or configs.keys_with_masked_secrets({key: value}):
+            safe = mask_secrets(value, key)
+            if safe != value or keys_with_masked_secrets({key: value}):
                 safe = list_to_tuple(json.loads(json.dumps(safe).replace(MASK, f"{MASK}{number}")))
             values.append(safe)
         return replace(self, values=tuple(values))
@@ -223,7 +223,7 @@ def _check_swept_keys(keys: Sequence[str]) -> None:
         if keys.count(key) > 1:
             raise ConfigError(f"space.{key} appears twice, once dotted and once in a section; keep one of them")
         try:
-            configs.check_key(key)
+            check_key(key)
         except ConfigError as error:
             raise ConfigError(f"space: {error}") from None
     for section, one, other in EXCLUSIVE_KEYS:
@@ -234,13 +234,13 @@ def _check_swept_keys(keys: Sequence[str]) -> None:
 def _check_distribution_values(key: str, distribution: Distribution, base: Config) -> None:
     try:
         for value in distribution.values_to_validate():
-            configs.check_value(base, key, value)
+            check_value(base, key, value)
     except ConfigError as error:
         raise ConfigError(f"space.{error}") from None
     if isinstance(distribution, Range) and distribution.kind != "randint":
         inner = distribution.low + (distribution.high - distribution.low) / math.sqrt(3.0)  # never a whole number
         try:
-            configs.check_value(base, key, inner)
+            check_value(base, key, inner)
         except ConfigError:
             raise ConfigError(
                 f"space.{key}: {distribution.kind} draws fractions, but {key} takes whole numbers; use randint"

@@ -8,15 +8,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from ray_gossip import config as configs
 from ray_gossip.config.loading import (
     EXCLUSIVE_KEYS,
     Tree,
     apply_overrides,
+    load_unvalidated_tree,
     read_config,
     with_absolute_paths,
     write_stored_config,
 )
+from ray_gossip.config.masking import keys_with_masked_secrets, masked_config
+from ray_gossip.config.schema import parse, parse_with_schema
 from ray_gossip.errors import ConfigError, mask_secret_patterns
 from ray_gossip.events.records import Notice
 from ray_gossip.migrations.sweeps import upgrade_point, upgrade_sweep
@@ -52,14 +54,14 @@ class Sweep(SearchSpace):
         space = {
             key: each.with_masked_secrets(key) if isinstance(each, Choice) else each for key, each in self.space.items()
         }
-        return Sweep(configs.masked_config(self.settings), configs.masked_config(self.base), space)
+        return Sweep(masked_config(self.settings), masked_config(self.base), space)
 
     def check_no_masked_secrets(self) -> None:
         """Raises ConfigError if a trial would get a mask in place of a secret."""
         choices = {key: each.values for key, each in self.space.items() if isinstance(each, Choice)}
         keys = [
-            *configs.keys_with_masked_secrets(self.settings),
-            *(f"space.{key}" for key in configs.keys_with_masked_secrets(choices)),
+            *keys_with_masked_secrets(self.settings),
+            *(f"space.{key}" for key in keys_with_masked_secrets(choices)),
         ]
         if keys:
             raise ConfigError(
@@ -86,7 +88,7 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     Raises:
         ConfigError: one line that names the key and the fix.
     """
-    return load_tree(upgrade_sweep(configs.load_unvalidated_tree(path)), overrides)
+    return load_tree(upgrade_sweep(load_unvalidated_tree(path)), overrides)
 
 
 def load_tree(tree: Tree, overrides: Sequence[str], *, auto_scheduler: str | None = None) -> Sweep:
@@ -144,13 +146,13 @@ def _with_scheduler(sweep: Sweep, name: str) -> Sweep:
     unused = {"grace_steps", "reduction"} if name == "none" else set()
     tune = sweep.settings.tune.model_dump(exclude_unset=True, exclude=unused) | {"scheduler": name}
     tree = sweep.settings.model_dump(mode="json") | {"tune": tune}
-    return replace(sweep, settings=configs.parse_with_schema(SweepConfig, tree))
+    return replace(sweep, settings=parse_with_schema(SweepConfig, tree))
 
 
 def _parse_sweep(tree: Any) -> Sweep:
     space_tree = tree.pop("space", {})
-    settings = configs.parse_with_schema(SweepConfig, tree)
-    base = configs.parse({key: value for key, value in tree.items() if key != "tune"})
+    settings = parse_with_schema(SweepConfig, tree)
+    base = parse({key: value for key, value in tree.items() if key != "tune"})
     space = spaces.parse({} if space_tree is None else space_tree, base)
     return Sweep(settings, base, space)
 

@@ -22,8 +22,10 @@ from ray.util import get_current_placement_group
 from ray.util.placement_group import PlacementGroup
 
 from ray_gossip.checkpoints.parting import holds_checkpoint_files
-from ray_gossip.config import Config, SwarmConfig, replace_values
+from ray_gossip.config.loading import replace_values
+from ray_gossip.config.schema import Config
 from ray_gossip.config.section import UNLIMITED
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.driver.resources import peer_bundle, peer_resources
 from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_point
 from ray_gossip.driver.run import Run
@@ -34,8 +36,10 @@ from ray_gossip.system import storage
 from ray_gossip.system.environment import TRIAL_CLEANUP_S
 from ray_gossip.system.mirror import Mirror
 from ray_gossip.system.outages import Patience
-from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
+from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt
 from ray_gossip.telemetry.run_log import MODEL_FILES
+from ray_gossip.telemetry.state.summary import Summary
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.tuning.baselines import find_baseline
 from ray_gossip.tuning.hardware import encode_node_uses
 from ray_gossip.tuning.measurements import Measurement, Measurements, latest_step_measured_by_all, measure_now

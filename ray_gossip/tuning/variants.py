@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from ray_gossip import config as configs
-from ray_gossip.config import Config
 from ray_gossip.config.error_text import dotted_keys, masked_repr
-from ray_gossip.config.loading import EXCLUSIVE_KEYS
+from ray_gossip.config.loading import EXCLUSIVE_KEYS, check_key
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 
 _MAX_VARIANTS = 100
@@ -54,7 +53,7 @@ def _check_keys(name: str, values: Mapping[str, Any]) -> None:
         if key[:1].isdigit():  # the rest of a name such as lr0.1
             raise ValueError(f"{name} has no key {key}; write a name with a dot as in tune.variants={{lr0.1: {{...}}}}")
         try:
-            configs.check_key(key)
+            check_key(key)
         except ConfigError as error:
             raise ValueError(f"{name}: {error}") from None
 

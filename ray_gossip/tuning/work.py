@@ -7,8 +7,9 @@ import zlib
 from collections import defaultdict
 from collections.abc import Mapping
 
-from ray_gossip.config import Config, masked_config
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.config.masking import masked_config
+from ray_gossip.config.schema import Config
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 
 _DATA = "the data"
 _MAX_NAMED = 3

@@ -13,10 +13,11 @@ from typing import Any
 import psutil
 import pytest
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import UserError
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.tensorboard_server import serve_tensorboard
+from ray_gossip.telemetry.run_log import RunLog
 from tests.job.processes import family, wait_until_gone
 
 PROGRAM = """

@@ -10,7 +10,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.functional import cross_entropy
 
-from ray_gossip import config, data, models
+from ray_gossip import data, models
+from ray_gossip.config.loading import load
 from tests.job.runs import Run
 from tests.torchrun import run_ranks
 
@@ -24,7 +25,7 @@ WORDS = (
 def train_with_ddp() -> float:
     """Returns the test loss. Of the baseline's batches for a step, each rank takes one."""
     dist.init_process_group("gloo")
-    settings = config.load(None, WORDS)
+    settings = load(None, WORDS)
     dataset = data.load(settings.data)
     (shard,) = data.deal(dataset.train_labels, 1, config=settings.data, seed=0)
     batches = data.batches_of(dataset, shard, settings.data, seed=0, device=torch.device("cpu"))

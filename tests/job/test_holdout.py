@@ -8,10 +8,11 @@ from tests.job.runs import Run
 
 DATA = """
 from dataclasses import replace
-from ray_gossip import config, data
+from ray_gossip import data
+from ray_gossip.config.data import DataConfig
 
 def load(shift):
-    digits = data.load(config.DataConfig())
+    digits = data.load(DataConfig())
     return replace(digits, test_labels=(digits.test_labels + shift) % 10)
 """
 WORDS = (

@@ -9,7 +9,7 @@ from tests.job.runs import finish_in
 DRIVER = """
 import os, sys, time, psutil, ray
 from pathlib import Path
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.driver import lease
 from ray_gossip.errors import SwarmError

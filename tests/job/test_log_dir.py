@@ -3,7 +3,7 @@
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from ray_gossip.telemetry import archive_earlier_attempt
+from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt
 from tests.job.drawing_loop import LARGE_FILE
 from tests.job.runs import finish, train
 

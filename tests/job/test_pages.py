@@ -183,7 +183,7 @@ GENERATED_CIFAR10 = """
 from torchvision.datasets import cifar
 
 from ray_gossip import data
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 
 def load(root):
     cifar.check_integrity = lambda *_: True  # the checksums are those of the published files

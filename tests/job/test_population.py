@@ -12,7 +12,7 @@ import pytest
 from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
 from tensorboard.plugins.hparams import metadata
 
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.driver.resources import local_machine_resources
 from tests.job.pickles import destroy_pickles
 from tests.job.processes import wait_until_gone
@@ -106,7 +106,7 @@ def test_best_config_and_tensorboard_show_final_hyperparameters(population: Run)
     results = ranking(population)
     assert results[HOPELESS]["values"]["optimizer.lr"] == ended_with
     best = next(iter(results.values()))
-    assert config.load(population.run_dir / "best.yaml").optimizer.lr == best["values"]["optimizer.lr"]
+    assert load(population.run_dir / "best.yaml").optimizer.lr == best["values"]["optimizer.lr"]
     read = board(population)
     session = read.PluginRunToTagToContent(metadata.PLUGIN_NAME)[f"{HOPELESS}/hparams"]
     started = metadata.parse_session_start_info_plugin_data(session[metadata.SESSION_START_INFO_TAG])

@@ -15,7 +15,8 @@ import pytest
 import torch
 from PIL import Image
 
-from ray_gossip import ConfigError, cli, config, load_model
+from ray_gossip import ConfigError, cli, load_model
+from ray_gossip.config.loading import load
 from ray_gossip.tuning.sweep import REPORT_FILES
 from tests.job.processes import wait_until_gone
 from tests.job.runs import RUN_S, Run
@@ -157,7 +158,7 @@ class RunFolder(Folder):
         assert results_in(self.path) == before
 
     def check(self):
-        saved = config.load(self.path / "config.yaml")
+        saved = load(self.path / "config.yaml")
         assert (saved.train.steps, saved.optimizer.lr or 0.05, saved.seed) == (self.steps, self.rate, 0)
         summary = read_json(self.path / "summary.json")
         status = json.loads(self.command("status", self.path, "--json")[1])
@@ -277,7 +278,7 @@ class SweepFolder(Folder):
         assert [Path(each["run_dir"]).name for each in compared] == [winner["trial"]] * 2
         if self.has_report:
             assert read_json(self.path / "report.json")["ranking"] == status["ranking"]
-            best = config.load(self.path / "best.yaml")
+            best = load(self.path / "best.yaml")
             assert (best.optimizer.lr, best.faults.is_enabled) == (winner["values"]["optimizer.lr"], False)
             rows = csv.DictReader((self.path / "results.csv").read_text().splitlines())
             assert [row["trial"] for row in rows if row["is_best"] == "True"] == [winner["trial"]]
@@ -321,7 +322,7 @@ def test_finished_loop_takes_other_arguments_only_if_it_trains_on(ray, tmp_path)
     assert refused.code == REFUSED, refused
     assert "no work left, so changing train.loop_args.lr from 0.01 to 0.02 would have no effect" in refused.stderr
     assert (refused.summary, (first.run_dir / "model.pt").read_bytes()) == (summary, model)
-    assert config.load(first.run_dir / "config.yaml").train.loop_args["lr"] == 0.01
+    assert load(first.run_dir / "config.yaml").train.loop_args["lr"] == 0.01
 
     longer = resume({"steps": 6, "lr": 0.02})
     assert longer.code == 0, longer

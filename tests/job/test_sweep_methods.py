@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 from ray.tune import ExperimentAnalysis, ResultGrid
 
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from tests.job.runs import Run, train
 from tests.unit.tuning.made_up import hparams_table
 
@@ -52,7 +52,7 @@ def test_moved_sweep_takes_another_condition_and_all_outputs_agree(ray: str, tmp
     report = json.loads((folder / "report.json").read_text())
     assert report["verdict"][0].startswith("At 1 Mbit/s, rare reaches the target in ")
     assert report["verdict"][0].endswith("times sooner than DDP.")
-    assert not config.load(folder / "best.yaml").emulate.is_enabled
+    assert not load(folder / "best.yaml").emulate.is_enabled
 
     table = pd.read_csv(folder / "results.csv", index_col="trial")
     *_, rows = hparams_table(tmp_path)

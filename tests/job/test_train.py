@@ -12,7 +12,8 @@ import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 import ray_gossip
-from ray_gossip import config, data, models
+from ray_gossip import data, models
+from ray_gossip.config.loading import load
 from tests.job.processes import wait_until_gone
 from tests.job.runs import ROOT, Run, finish, train
 
@@ -86,7 +87,7 @@ def test_finished_run_leaves_no_process(quickstart: Run) -> None:
 
 
 def test_averaged_model_loads_with_plain_torch_and_matches_reported_accuracy(quickstart: Run) -> None:
-    resolved = config.load(quickstart.run_dir / "config.yaml")
+    resolved = load(quickstart.run_dir / "config.yaml")
     dataset = data.load(resolved.data)
     model = models.build(resolved.model, in_shape=dataset.in_shape, num_classes=dataset.num_classes, seed=1)
     model.load_state_dict(torch.load(quickstart.run_dir / "model.pt", weights_only=True))
@@ -114,7 +115,7 @@ def test_finished_run_saves_checkpoint_at_final_step(quickstart: Run) -> None:
     (manifest,) = quickstart.run_dir.glob("checkpoints/*/manifest.json")
     steps = [peer["local_step"] for peer in json.loads(manifest.read_text())["peers"]]
     assert len(steps) == 4
-    assert sum(steps) == pytest.approx(4 * config.load(quickstart.run_dir / "config.yaml").num_swarm_steps, abs=8)
+    assert sum(steps) == pytest.approx(4 * load(quickstart.run_dir / "config.yaml").num_swarm_steps, abs=8)
 
 
 def test_summary_lists_averaged_tensors(quickstart: Run) -> None:
@@ -130,7 +131,7 @@ def test_pace_is_printed_and_stored(quickstart: Run) -> None:
 
 
 def test_saved_config_equals_original_config(quickstart: Run) -> None:
-    assert config.load(quickstart.run_dir / "config.yaml") == config.load(ROOT / "configs" / "quickstart.yaml")
+    assert load(quickstart.run_dir / "config.yaml") == load(ROOT / "configs" / "quickstart.yaml")
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
 from tensorboard.plugins.hparams import metadata
 
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from tests.job.networks import PACED
 from tests.job.pickles import destroy_pickles
 from tests.job.processes import family, forked, wait_until_gone
@@ -83,7 +83,7 @@ def test_sweep_reports_best_trial_and_writes_config_and_plots(sweep: Run) -> Non
     assert result["best"]["trial"] == "trial-001"
     assert result["best"]["metrics"]["merged_accuracy"] > 0.9
     assert result["trials"] == {"finished": 1, "stopped_early": 1, "failed": 0, "unfinished": 0}
-    best = config.load(sweep.run_dir / "best.yaml")
+    best = load(sweep.run_dir / "best.yaml")
     assert (best.optimizer.lr, best.train.local_steps) == (0.05, 600)
     for name in ("ranking.png", "parallel.png"):
         assert (sweep.run_dir / name).read_bytes().startswith(b"\x89PNG")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.support.real_peers import GossipPeer
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.swarm.link import network_client
 from ray_gossip.swarm.link.ipc import MessageSocket
 from ray_gossip.swarm.network import network_server

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from benchmarks.support.real_peers import GossipPeer
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.swarm.codec import slices
 from ray_gossip.swarm.codec.slice_mean import average
 from ray_gossip.swarm.network import allreduce, rounds

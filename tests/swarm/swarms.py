@@ -18,8 +18,8 @@ from hivemind.p2p import P2P
 from hivemind.utils import MPFuture
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup
-from ray_gossip import config
-from ray_gossip.config import Config
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.swarm.access.auth_tokens import Secret, TokenAuthenticator
 from ray_gossip.swarm.access.identity import ListenOptions
@@ -40,7 +40,7 @@ class Ended:
 def blocking(num_peers: int, *overrides: str) -> Config:
     """Returns a config with a round at every step and no delay, so that a test counts only rounds."""
     fixed = ("gossip.steps=1", "gossip.delay=0", f"swarm.num_peers={num_peers}", "swarm.final_s=20")
-    return config.load(overrides=[*fixed, *overrides])
+    return load(overrides=[*fixed, *overrides])
 
 
 def without(peers: Sequence[RemotePeer], *indices: int) -> RemotePeerGroup:

@@ -13,10 +13,11 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip import config, data, models
+from ray_gossip import data, models
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.checkpoints.manifest import ResumeSource
-from ray_gossip.config import Config
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
 from ray_gossip.host.worker import Worker, WorkerSpec
@@ -34,7 +35,7 @@ SLOW = ("model.factory=tests.job.networks:Slow", "model.args.step_s=0.03")  # a 
 
 def settings(num_peers: int, *overrides: str) -> Config:
     fixed = ("train.eval_every=50", "gossip.steps=10", "gossip.group_size=2", "data.batch_size=16")
-    return config.load(overrides=[f"swarm.num_peers={num_peers}", *fixed, *overrides])
+    return load(overrides=[f"swarm.num_peers={num_peers}", *fixed, *overrides])
 
 
 def run_and_take_snapshots(peer: Worker) -> list[bytes]:

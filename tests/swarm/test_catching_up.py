@@ -6,14 +6,14 @@ import pytest
 import torch
 
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, peer_processes, start_swarm
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.swarm.network.sections import Section
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import finish, stopped
 
 SIZE, STEP_S, DEADLINE_S = 200_000, 0.05, 120.0
 MODEL_BYTES = 4 * SIZE
-SETTINGS = config.load(overrides=["swarm.num_peers=3", "emulate.mbit_per_s=2"])  # about a quarter of a bit
+SETTINGS = load(overrides=["swarm.num_peers=3", "emulate.mbit_per_s=2"])  # about a quarter of a bit
 
 
 class WalkingPeer(GossipPeer):

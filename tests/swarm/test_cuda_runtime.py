@@ -22,9 +22,9 @@ from benchmarks.support.lone_rounds import (
     count_round,
 )
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
-from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.loading import load
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
 from ray_gossip.state.tensors.device import advise_without_bfloat16
 from ray_gossip.state.tensors.host_link import MemoryCheck
@@ -132,7 +132,7 @@ def read_counts(_):
 def check_builtin_loop(overrides):
     overrides = [f"model.factory={__name__}:make_model", "swarm.num_peers=2", "train.local_steps=40", *overrides]
     blocking = ["gossip.steps=2", "gossip.delay=0"]  # steps on the stand-in are far shorter than a round
-    with start_workers(config.load(overrides=["swarm.gpus_per_peer=1", *blocking, *overrides])) as peers:
+    with start_workers(load(overrides=["swarm.gpus_per_peer=1", *blocking, *overrides])) as peers:
         records, _ = peers.call_all(run)
         counts = peers[0].call(read_counts)
     assert only(PeerStarted, records)[0].device.startswith("cuda:0")
@@ -150,7 +150,7 @@ def test_builtin_loop_trains_and_averages_on_cuda(on_cuda, overrides):
 
 def check_captured_loop(overrides):
     keys = ["model.name=mlp", "swarm.num_peers=2", "swarm.gpus_per_peer=1", "train.local_steps=12", *overrides]
-    with start_workers(config.load(overrides=keys)) as peers:
+    with start_workers(load(overrides=keys)) as peers:
         records, _ = peers.call_all(run)
     assert sum(report.outcome == "averaged" for report in only(RoundReport, records)) == 12
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.swarm.network.messenger import Messenger
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.peer import PeerProtocol

@@ -10,7 +10,7 @@ from torch import distributed, nn
 
 import ray_gossip
 from benchmarks.support.real_peers import start_swarm
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice, Progress
 from tests import simulated_device
@@ -88,7 +88,7 @@ def test_protocol_messages_get_the_latency():
 def test_builtin_loop_reports_its_compute_time(overrides, slowdowns):
     model = ["model.factory=tests.job.networks:Slow", f"model.args.step_s={STEP_S}", "train.local_steps=8"]
     swarm = [f"swarm.num_peers={len(slowdowns)}", f"emulate.slowdown={slowdowns}"]
-    with start_workers(config.load(overrides=[*model, *swarm, *overrides])) as peers:
+    with start_workers(load(overrides=[*model, *swarm, *overrides])) as peers:
         records = peers.call_all(run)
 
     for own, slowdown in zip(records, slowdowns, strict=True):

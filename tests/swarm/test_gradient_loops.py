@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.errors import DivergedError, UserError
 from ray_gossip.events.records import Evaluation, Notice, RoundReport
 from ray_gossip.loop.torch_job import TorchJob
@@ -265,7 +265,7 @@ def test_two_trainers_equal_one_with_twice_the_batch(tmp_path, fit):
 def check_builtin_loop(*overrides):
     words = ["gossip.average=gradients", "swarm.num_peers=2", "train.steps=40", "train.eval_every=10"]
     words += ["data.shards=label_sorted", "train.accumulate=2", "train.clip_norm=1", "optimizer.name=AdamW"]
-    with start_workers(config.load(overrides=[*words, "optimizer.lr=0.01", *overrides])) as peers:
+    with start_workers(load(overrides=[*words, "optimizer.lr=0.01", *overrides])) as peers:
         for peer in peers:
             peer.send(run)
         first, second = (peer.receive(DEADLINE_S) for peer in peers)

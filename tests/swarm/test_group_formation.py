@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from tests.swarm.swarms import (
     at_one_round,
     blocking,

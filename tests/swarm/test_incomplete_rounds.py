@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.records import RoundReport
 from ray_gossip.swarm.network import rounds

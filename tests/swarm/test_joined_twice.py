@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import ray_gossip
-from ray_gossip.loop import LoopPeer
+from ray_gossip.loop.loop_peer import LoopPeer
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ from hivemind import DHT
 from hivemind.dht import DHTNode
 
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, peer_processes, start_swarm
-from ray_gossip import config
-from ray_gossip.config import Config
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import PeerStarted, RoundReport
 from ray_gossip.swarm.network.network_server import NetworkServer
 from tests.swarm.changed import patch_network_processes
@@ -63,7 +63,7 @@ def spread(peers: RemotePeerGroup) -> float:
 
 
 def settings(*overrides: str) -> Config:
-    return config.load(None, ["gossip.group_size=2", *overrides])
+    return load(None, ["gossip.group_size=2", *overrides])
 
 
 async def forget_all(dht: DHT, node: DHTNode) -> None:
@@ -214,7 +214,7 @@ def test_averaging_converges_and_preserves_mean_across_schedules_and_compression
 )
 def test_single_exact_round_brings_whole_swarm_to_consensus(num_peers: int, others: tuple[str, ...]) -> None:
     fixed = (f"swarm.num_peers={num_peers}", "gossip.steps=1", "gossip.delay=0", "gossip.exact_every=2")
-    with start_swarm(config.load(None, [*fixed, *others]), SIZE) as peers:
+    with start_swarm(load(None, [*fixed, *others]), SIZE) as peers:
         peers.call_with_per_peer_argument(
             GossipPeer.set_values, list(torch.randn(num_peers, SIZE, generator=torch.Generator().manual_seed(0)))
         )
@@ -229,7 +229,7 @@ def test_single_exact_round_brings_whole_swarm_to_consensus(num_peers: int, othe
 def test_incomplete_exact_round_leaves_parameters_unchanged() -> None:
     """The mean of two out of three is not the swarm's."""
     options = ("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.exact_every=1")
-    with start_swarm(config.load(None, [*options, "gossip.delay=0", "gossip.matchmaking_s=1"]), SIZE) as peers:
+    with start_swarm(load(None, [*options, "gossip.delay=0", "gossip.matchmaking_s=1"]), SIZE) as peers:
         present = RemotePeerGroup(peers[:2])
         for ended in present.call_all(gossip):
             assert ended.report.outcome == "alone"
@@ -244,7 +244,7 @@ def see_samples(peer: GossipPeer, number: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2])
 def test_model_with_fewer_elements_than_peers_is_averaged(size: int) -> None:
-    options = config.load(None, ["swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.delay=0"])
+    options = load(None, ["swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.delay=0"])
     with start_swarm(options, size) as peers:
         peers.call_with_per_peer_argument(
             GossipPeer.set_values, [torch.full((size,), float(value)) for value in (1, 2, 6)]

@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.schedule import groups_for_round
 from ray_gossip.mixing.simulation import average_round
@@ -94,7 +94,7 @@ def test_real_rounds_match_simulation_preserve_mean_and_never_increase_spread(sw
 def test_ring_and_local_groups_send_four_bits_by_default(schedule: str) -> None:
     size = 2**16
     words = [f"gossip.schedule={schedule}", "gossip.group_size=2", "gossip.cross_every=2", "gossip.matchmaking_s=30"]
-    with start_swarm(config.load(overrides=["swarm.num_peers=4", "gossip.delay=0", *words]), size) as peers:
+    with start_swarm(load(overrides=["swarm.num_peers=4", "gossip.delay=0", *words]), size) as peers:
         peers.call_with_per_peer_argument(GossipPeer.set_values, [torch.full((size,), 1.0 + each) for each in range(4)])
         reports = [report for _ in range(16) for report in peers.call_all(GossipPeer.run_round)]
         values = torch.stack(peers.call_all(GossipPeer.get_values))

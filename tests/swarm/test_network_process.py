@@ -20,8 +20,8 @@ from hivemind.proto import averaging_pb2
 import ray_gossip.swarm.link.network_client
 import ray_gossip.swarm.network.network_server
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
-from ray_gossip import config
-from ray_gossip.config import Config
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.access.secret_file import TEXT
@@ -55,7 +55,7 @@ KINDS = {"network process": 0, "DHT process": 1, "libp2p daemon": 2}
 
 def settings(*overrides: str) -> Config:
     words = ("gossip.group_size=2", "gossip.steps=10", "swarm.num_peers=2", f"swarm.port_range={[*PORTS]}")
-    return config.load(None, [*words, *overrides])
+    return load(None, [*words, *overrides])
 
 
 def paced(peer: GossipPeer, seconds: float, step_s: float) -> list[RoundReport]:

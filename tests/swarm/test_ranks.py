@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import ray_gossip
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, Progress, RoundReport
 from ray_gossip.host.worker import Worker
@@ -51,7 +51,7 @@ def settings(folder, *overrides):
     model = (f"model.factory={__name__}:Recording", f"model.args={{folder: {folder}}}")
     rounds = (f"gossip.steps={INTERVAL}", "gossip.delay=0", f"train.local_steps={STEPS}")
     swarm = ("swarm.num_peers=2", "swarm.processes_per_peer=2", "train.report_s=0.01", "data.batch_size=16")
-    return config.load(overrides=[*swarm, *model, *rounds, *overrides])
+    return load(overrides=[*swarm, *model, *rounds, *overrides])
 
 
 def followers_of(peer):
@@ -195,7 +195,7 @@ def sampling_loop(config):
 
 
 def loop_settings(loop, *overrides):
-    return config.load(overrides=[f"train.loop={__name__}:{loop}", "swarm.processes_per_peer=2", *overrides])
+    return load(overrides=[f"train.loop={__name__}:{loop}", "swarm.processes_per_peer=2", *overrides])
 
 
 @pytest.mark.slow

@@ -8,7 +8,8 @@ import torch
 from torch import nn
 
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, start_swarm
-from ray_gossip import config
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import parse
 from ray_gossip.mixing.pace import PaceChoices
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
@@ -129,7 +130,7 @@ def test_swarm_moves_and_decays_as_ddp_does_in_one_group_and_on_a_grid(group_siz
 
 
 def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
-    with start_swarm(config.load(overrides=["swarm.num_peers=3"]), SIZE, build=AdamPeer) as peers:
+    with start_swarm(load(overrides=["swarm.num_peers=3"]), SIZE, build=AdamPeer) as peers:
 
         def has_settled():  # on a busy machine, the first rounds are slow
             fast, _, slow = peers.call_all(AdamPeer.train_until, time.monotonic() + 20 * STEP_S)
@@ -151,7 +152,7 @@ def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
     ("num_peers", "group_size", "alpha"), [pytest.param(3, 3, 1, marks=pytest.mark.slow), (4, 2, 0.9)]
 )
 def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates(num_peers, group_size, alpha):
-    settings = config.parse({"swarm": {"num_peers": num_peers}, "gossip": {"group_size": group_size, "alpha": alpha}})
+    settings = parse({"swarm": {"num_peers": num_peers}, "gossip": {"group_size": group_size, "alpha": alpha}})
     with start_swarm(settings, SIZE, build=LatePeer) as peers:
 
         def has_settled():
@@ -227,7 +228,7 @@ def finish_and_get_mean(peer):
 
 @pytest.mark.parametrize("num_last_steps", [40, pytest.param(0, marks=pytest.mark.slow)])
 def test_peer_that_returns_after_most_of_the_run_sets_nobody_back(num_last_steps):
-    settings = config.load(overrides=["swarm.num_peers=3", "gossip.alpha=0.5"])
+    settings = load(overrides=["swarm.num_peers=3", "gossip.alpha=0.5"])
     with start_swarm(settings, SIZE) as peers:
         peers.call_all(count_steps, 20)
         without(peers, 2).call_all(count_steps, 200)

@@ -12,7 +12,8 @@ from torch import nn
 
 import ray_gossip
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
-from ray_gossip import config
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import parse
 from ray_gossip.events.records import Notice, Progress, RoundReport
 from ray_gossip.mixing.pace import PaceChoices
 from ray_gossip.state.loop_state import LoopState
@@ -221,7 +222,7 @@ class VectorPeer(GossipPeer):
 
 
 def pair_config(**gossip):
-    return config.parse({"swarm": {"num_peers": 2}, "gossip": {"group_size": 2, **gossip}})
+    return parse({"swarm": {"num_peers": 2}, "gossip": {"group_size": 2, **gossip}})
 
 
 def check_device_and_cpu_average(compression, attributes, notice):
@@ -368,7 +369,7 @@ def check_builtin_loop_does_not_wait():
         "train.eval_every=100",
         "train.report_s=0.05",
     ]
-    with start_workers(config.load(overrides=overrides)) as peers:
+    with start_workers(load(overrides=overrides)) as peers:
         records, _ = peers.call_all(run)
         # Later forward passes recalibrate BatchNorm, after the final average, which does wait.
         counts_by_step = peers[0].call(get_counts_by_step)[:60]

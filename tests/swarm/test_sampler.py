@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import ray_gossip
-from ray_gossip.loop import LoopPeer
+from ray_gossip.loop.loop_peer import LoopPeer
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import ray_gossip
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.events.records import Notice, PeerFinished, RoundReport
 from ray_gossip.state.tensors.tensor_memory import is_dtensor
 from tests.swarm.workers import RUN_S, only, run, start_workers
@@ -113,7 +113,7 @@ def test_sharded_trainers_average_and_end_with_one_plain_model(loop, tmp_path):
     words = [f"train.loop={__name__}:{loop.__name__}", "swarm.num_peers=2", "swarm.processes_per_peer=2"]
     words += ["gossip.steps=5", "gossip.delay=0"]
     words += [] if loop is accelerate_loop else [f"train.loop_args.folder={tmp_path}"]
-    with start_workers(config.load(overrides=words)) as peers:
+    with start_workers(load(overrides=words)) as peers:
         for peer in peers:
             peer.send(run)
         records = [peer.receive(RUN_S) for peer in peers]  # four processes import a trainer
@@ -141,7 +141,7 @@ def loop_without_final_round():
 
 def test_sharded_peer_that_leaves_without_final_round_gives_its_model_to_driver():
     words = [f"train.loop={__name__}:loop_without_final_round", "swarm.num_peers=1", "swarm.processes_per_peer=2"]
-    with start_workers(config.load(overrides=words)) as peers:
+    with start_workers(load(overrides=words)) as peers:
         peers[0].send(run)
         records = peers[0].receive(RUN_S)
         (saved,) = peers.call_all(final_model)

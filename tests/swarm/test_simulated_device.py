@@ -11,9 +11,10 @@ from torch import nn
 
 import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
-from ray_gossip import config, data, models
+from ray_gossip import data, models
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.checkpoints.manifest import ResumeSource
+from ray_gossip.config.loading import load
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, PeerStarted, RoundReport, Saved
 from ray_gossip.host.worker import Worker
@@ -51,12 +52,12 @@ def make_classifier():
 def load_digits(*, folder):
     """Records the current device of the first call of user code, as `<folder>/device-<index>`."""
     Path(folder, f"device-{torch.sim.current_device()}").touch()
-    return data.load(config.load().data)
+    return data.load(load().data)
 
 
 def settings(*overrides):
     rounds = "gossip.steps=5", "gossip.delay=0", "optimizer.schedule=constant", "train.local_steps=40"
-    return config.load(overrides=[*rounds, "swarm.gpus_per_peer=1", "train.eval_every=20", *overrides])
+    return load(overrides=[*rounds, "swarm.gpus_per_peer=1", "train.eval_every=20", *overrides])
 
 
 def train(options, **arguments):
@@ -204,7 +205,7 @@ def test_tensor_left_on_cpu_is_named_as_the_cause_of_a_fallback(on_device):
 
 
 def make_trainer(*overrides):
-    options = config.load(overrides=overrides)
+    options = load(overrides=overrides)
     dataset = data.load(options.data)
     model = models.build(options.model, **dataset.shapes, seed=0)
     return Trainer(options, model=model, dataset=dataset, shard=torch.arange(100), device=torch.device("sim"))

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, ChainDataset, DataLoader, IterableDataset
 
 import ray_gossip
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from tests.swarm.workers import only, run, start_workers
@@ -29,7 +29,7 @@ class Shuffled(IterableDataset):
 def run_loop(loop, folder, *overrides):
     """Returns the notices of all peers, and what each process has saved."""
     words = [f"train.loop={__name__}:{loop.__name__}", f"train.loop_args.folder={folder}", *overrides]
-    with start_workers(config.load(overrides=words)) as peers:
+    with start_workers(load(overrides=words)) as peers:
         notices = [each.text for own in peers.call_all(run) for each in only(Notice, own) if each.code != "pace"]
     return notices, [torch.load(path) for path in sorted(folder.glob("*.pt"))]
 

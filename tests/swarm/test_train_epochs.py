@@ -14,8 +14,8 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip import config
 from ray_gossip.checkpoints.manifest import ResumeSource
+from ray_gossip.config.loading import load
 from ray_gossip.data import Dataset
 from ray_gossip.events.records import Evaluation, PeerFinished, Progress, Saved
 from ray_gossip.host.worker import Worker
@@ -57,7 +57,7 @@ class Logging(nn.Linear):
 def settings(folder, num_peers, *overrides):
     fixed = f"data.batch_size={BATCH_SIZE} train.eval_every=20 train.report_s=0.01 gossip.steps=10 optimizer.lr=0.1"
     own = [f"data.factory={__name__}:numbered_samples", f"model.factory={__name__}:Logging"]
-    return config.load(
+    return load(
         overrides=[*fixed.split(), *own, f"model.args.folder={folder}", f"swarm.num_peers={num_peers}", *overrides]
     )
 

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from ray_gossip.events.records import Record
-from ray_gossip.telemetry import Observer, RunLog, run_log
+from ray_gossip.telemetry import run_log
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.telemetry_records import Write, a_config
 
 # Ray starts itself, or joins whatever cluster it finds, when one of its functions is called: here that is a mistake.

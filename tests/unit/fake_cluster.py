@@ -12,7 +12,7 @@ from unittest import mock
 
 import ray
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.actor import PeerDescription, PeerFailure
 from ray_gossip.driver.outbox import Outbox
 from ray_gossip.driver.supervisor import Supervisor

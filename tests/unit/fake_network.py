@@ -3,7 +3,7 @@
 from concurrent.futures import Future
 from types import SimpleNamespace
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.swarm.link.network_client import NetworkClient

@@ -2,7 +2,7 @@
 
 import random
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.peer import PeerProtocol
 from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundPlan

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from ray_gossip.config import Config, parse
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.events.records import (
     AveragedTensor,
     Evaluation,
@@ -29,7 +29,8 @@ from ray_gossip.events.records import (
     Usage,
 )
 from ray_gossip.migrations.runs import parse_causes
-from ray_gossip.telemetry import RunLog, SwarmRound, SwarmState
+from ray_gossip.telemetry.run_log import RunLog
+from ray_gossip.telemetry.state.swarm_state import SwarmRound, SwarmState
 
 NUM_PEERS, TOTAL_STEPS, GB = 4, 40, 10**9
 AVERAGED = (

@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from ray_gossip import data, models
 from ray_gossip.builtin.optimizer import lr_schedule
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.config import Config, DataConfig, parse
+from ray_gossip.config.data import DataConfig
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.state.checkpoint_state import parse_snapshot, serialize_snapshot
 

@@ -144,7 +144,7 @@ def _import_product_on_virtual_clock() -> None:
     linux.machine_id = lambda: SCHEDULER.running.process.owner.ip_address
     usage.count_cores = lambda: _NUM_CORES
     usage.raise_open_file_limit()
-    for name in ("ray_gossip.loop", f"{__package__}.swarm"):
+    for name in ("ray_gossip.loop.join_swarm", f"{__package__}.swarm"):
         importlib.import_module(name)
 
 

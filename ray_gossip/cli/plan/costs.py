@@ -14,7 +14,8 @@ import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ray_gossip.cli.plan.prediction import Conditions, Costs
-from ray_gossip.config import Config, GossipConfig
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, LOW_RANK_BITS, MAX_STRIPES
 from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS

@@ -15,7 +15,8 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import peer_indices_in_causes
 from ray_gossip.events.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport, RoundSummary
 from ray_gossip.swarm.protocol.messages import HEADER_BYTES
-from ray_gossip.telemetry import SwarmRound, read_records
+from ray_gossip.telemetry.replay import read_records
+from ray_gossip.telemetry.state.swarm_state import SwarmRound
 
 _NUM_SKIPPED_ROUNDS = 3  # skipped, because peers start with the same model and have little to mix at first
 _MAX_RECORDS = 500_000  # of a long run, the first ones

@@ -9,7 +9,8 @@ from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.cli.plan.links import ddp_link_bytes, link_loads
-from ray_gossip.config import Config, GossipConfig
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.mixing.bit_budget import mixed_share
 from ray_gossip.mixing.ddp_time import ddp_step_s

@@ -10,15 +10,17 @@ from typing import Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
 from ray_gossip.cli.plan.prediction import MIN_ROUND_S, Conditions, Prediction, predict
-from ray_gossip.config import Config, GossipConfig, unused_setting_notices
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import Config
+from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import schedule
 from ray_gossip.mixing.bit_budget import mixed_share
 from ray_gossip.mixing.forecast import MOST_SIMULATED
 from ray_gossip.system.storage import open_atomic, reraise_as_config_error
-from ray_gossip.telemetry import read_run_config
 from ray_gossip.telemetry.outputs.status_text import format_compression
+from ray_gossip.telemetry.replay import read_run_config
 from ray_gossip.telemetry.warnings.advice import fewer_bytes_advice
 from ray_gossip.telemetry.warnings.shared_links import can_merge_peers, peer_per_node_advice
 from ray_gossip.text import format_count

@@ -9,7 +9,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
-from ray_gossip.config import Config, flags_by_key, mask_secrets
+from ray_gossip.config.masking import mask_secrets
+from ray_gossip.config.schema import Config
+from ray_gossip.config.section import flags_by_key
 from ray_gossip.errors import ConfigError
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.system.addresses import PortReserver, any_port_multiaddr, interface_ip_address, local_ip_for_multiaddr

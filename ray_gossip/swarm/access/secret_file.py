@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.errors import UserError
 from ray_gossip.swarm.access.auth_tokens import PEER_FOLDERS, Secret
 from ray_gossip.system.folders import node_temp_folder

@@ -20,7 +20,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.outer_momentum import outer_step
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.state.tensors.shard import Shard

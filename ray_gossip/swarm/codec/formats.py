@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.bit_budget import LOW_RANK_BITS, choose_bits
 from ray_gossip.swarm.codec.reference import Reference
 from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundKind, RoundPlan

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.flat_tensors import is_flat_float

@@ -9,8 +9,7 @@ import math
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
-from ray_gossip.config import GossipConfig
-from ray_gossip.config.gossip import RARE_INTERVAL
+from ray_gossip.config.gossip import RARE_INTERVAL, GossipConfig
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import (
     ENOUGH_BITS,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.schedule import num_lasting_groups, padded_grid_size
 
 _MAX_CHOSEN_BITS = 8  # of the usual rounds with compression=auto

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
 from ray_gossip.events.records import Outcome, RoundReport
 from ray_gossip.mixing.update_samples import Comparison

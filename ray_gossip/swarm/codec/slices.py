@@ -19,7 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.swarm.codec.formats import GOLDEN_RATIO
 from ray_gossip.swarm.codec.quantization import (

@@ -8,8 +8,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
+from ray_gossip.config.schema import Config
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.worth import Worth

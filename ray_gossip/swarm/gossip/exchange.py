@@ -14,7 +14,8 @@ from typing import Any, TypeVar, cast
 import torch
 from torch import Tensor
 
-from ray_gossip.config import Config, GossipConfig
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import Config
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.sharded_state import ShardedState

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.gain import GainEstimator, gain_strength
 from ray_gossip.mixing.update_samples import COMPARE_EVERY
 from ray_gossip.state.optimizers.loaded_moments import LoadedMoments

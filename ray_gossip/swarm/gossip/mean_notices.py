@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.unused_settings import fragments_turn_off_gain
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport

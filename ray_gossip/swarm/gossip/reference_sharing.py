@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.tensor_memory import is_finite

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Hashable, Sequence
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.schedule import axis_of_round
 from ray_gossip.swarm.codec.planning import RoundPlanner

@@ -13,8 +13,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import DivergedError, SwarmError
 from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes, describe_causes

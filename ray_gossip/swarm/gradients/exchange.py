@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.gradients import GradientKind
 from ray_gossip.state.tensors.device import profiled

@@ -30,8 +30,8 @@ from hivemind.p2p import P2P, P2PContext, P2PDaemonError, PeerID
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
-from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError, UserError, first_line
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
 from ray_gossip.events.records import RoundReport

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state

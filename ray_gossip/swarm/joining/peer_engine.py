@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 
-from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Record, RoundReport

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import Record
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import torch
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.errors import error_message_as_one_line
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.ranks.rank_group import RankGroup

@@ -27,7 +27,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.notifier import Notifier

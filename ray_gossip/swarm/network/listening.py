@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.own_groups import MAX_LISTED_ROUNDS
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS

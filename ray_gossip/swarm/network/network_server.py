@@ -33,7 +33,7 @@ from hivemind.p2p import PeerID
 from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils import MPFuture
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import CHECK_NETWORK
 from ray_gossip.events.notifier import Notifier

@@ -18,8 +18,7 @@ import torch
 from hivemind.averaging.matchmaking import Matchmaking
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
-from ray_gossip.config.gossip import MIN_ROBUST_GROUP
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.mixing.schedule import axis_of_round

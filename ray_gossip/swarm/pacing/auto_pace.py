@@ -10,7 +10,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.mixing.pace import PaceChoices, is_worth_waiting
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import RoundResult

@@ -22,7 +22,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import Code, describe_causes
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.swarm.codec.round_result import RoundResult

@@ -6,8 +6,7 @@ import math
 import statistics
 from typing import NamedTuple
 
-from ray_gossip.config import GossipConfig
-from ray_gossip.config.gossip import WorkShare
+from ray_gossip.config.gossip import GossipConfig, WorkShare
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.pace import samples_at_interval

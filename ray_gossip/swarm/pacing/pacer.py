@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import deque
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import Causes, Code, cause_codes
 from ray_gossip.mixing.pace import round_time_s
 from ray_gossip.swarm.protocol.members import FIRST_STEP_S

@@ -11,7 +11,7 @@ import math
 import random
 from collections.abc import Callable
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.swarm.protocol.consensus_control import ConsensusControl
 from ray_gossip.swarm.protocol.final_average import FinalAverage
 from ray_gossip.swarm.protocol.gradient_rounds import GradientRounds

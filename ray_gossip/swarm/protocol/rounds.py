@@ -14,8 +14,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
-from ray_gossip.config import GossipConfig
-from ray_gossip.config.gossip import MIN_ROBUST_GROUP
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
 from ray_gossip.config.own_groups import OwnGroups
 from ray_gossip.events.causes import Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome

@@ -25,7 +25,6 @@ from ray_gossip.errors import RayGossipError, to_masked_printable_line
 from ray_gossip.events.causes import has_expected_cause
 from ray_gossip.events.notice_codes import is_silenced, warning_code
 from ray_gossip.events.records import PeerLost, PeerStarted
-from ray_gossip.telemetry import News, PeerState, SwarmState
 from ray_gossip.telemetry.outputs.status_text import (
     LINE_WIDTH,
     MetricColumn,
@@ -41,6 +40,7 @@ from ray_gossip.telemetry.outputs.status_text import (
     metric_columns_to_show,
     shorten,
 )
+from ray_gossip.telemetry.state.swarm_state import News, PeerState, SwarmState
 
 _REFRESH_PER_S = 4
 _MAX_ROWS = 16

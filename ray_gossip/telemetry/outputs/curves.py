@@ -10,7 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from ray_gossip.config import Config, dump
+from ray_gossip.config.loading import dump
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.records import (

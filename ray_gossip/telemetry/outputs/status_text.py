@@ -16,8 +16,9 @@ from ray_gossip.events.notice_codes import is_silenced, warning_code, with_code
 from ray_gossip.events.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
 from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import is_remote, run_command
-from ray_gossip.telemetry import News, PeerState, SwarmState, format_peers
 from ray_gossip.telemetry.state.summary import main_metric_names
+from ray_gossip.telemetry.state.swarm_state import News, PeerState, SwarmState
+from ray_gossip.telemetry.state.symptom_tally import format_peers
 from ray_gossip.text import format_count, shell_command
 
 LINE_WIDTH = 120  # of a status line, in columns

@@ -38,7 +38,7 @@ from ray_gossip.events.records import (
     Saved,
     Usage,
 )
-from ray_gossip.mixing import spread_of_sketches
+from ray_gossip.mixing.spread import spread_of_sketches
 from ray_gossip.mixing.worth import Worth, find_current
 from ray_gossip.telemetry.state.symptom_tally import RoundTotals
 from ray_gossip.text import format_count

@@ -6,7 +6,7 @@ One `Detector` finds one problem. To add a warning, write a detector and list it
 
 from __future__ import annotations
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.records import (
     Notice,
     PeerLeft,

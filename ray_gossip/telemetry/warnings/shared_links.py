@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import Notice, Record, RoundReport
 from ray_gossip.telemetry.state.swarm_state import SwarmState
 

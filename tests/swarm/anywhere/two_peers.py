@@ -16,7 +16,7 @@ from torch import multiprocessing, nn
 from torch.utils.data import DataLoader
 
 import ray_gossip
-from ray_gossip.loop import LoopPeer
+from ray_gossip.loop.loop_peer import LoopPeer
 
 CONFIG = {"gossip": {"steps": 5}, "swarm": {"final_s": 20}}
 

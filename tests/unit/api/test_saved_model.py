@@ -9,8 +9,9 @@ import torch
 from PIL import Image
 from sklearn.datasets import load_digits
 
-from ray_gossip import ConfigError, config, load_model, models
+from ray_gossip import ConfigError, load_model, models
 from ray_gossip.cli.predict import predict
+from ray_gossip.config.loading import dump, load
 from ray_gossip.data import Scale
 from ray_gossip.data.description import DataDescription
 from ray_gossip.telemetry.earlier_runs import restore_results, set_results_aside
@@ -21,8 +22,8 @@ GREY = DataDescription(in_shape=(1, 8, 8), num_outputs=2, class_names=("a\tb", "
 
 
 def write_run(folder, *overrides, in_shape=(1, 8, 8), num_classes=2, description=GREY):
-    settings = config.load(overrides=overrides)
-    (folder / "config.yaml").write_text(config.dump(settings))
+    settings = load(overrides=overrides)
+    (folder / "config.yaml").write_text(dump(settings))
     model = models.build(settings.model, in_shape=in_shape, num_classes=num_classes, seed=5)
     torch.save(model.state_dict(), folder / "model.pt")
     if description is not None:

@@ -5,7 +5,7 @@ import torch
 
 from benchmarks.support.captured_steps import CASES, compare_with_eager
 from ray_gossip.builtin import captured_step
-from ray_gossip.config import load
+from ray_gossip.config.loading import load
 from tests.unit.trainers import CPU
 
 

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from ray_gossip.builtin import evaluation
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.data import Dataset
 from ray_gossip.driver.user_code_checks import check_user_code_in_process
 from ray_gossip.errors import ConfigError, DataError

@@ -4,8 +4,9 @@ import pytest
 import timm
 from torch import nn
 
-from ray_gossip import ConfigError, config, data, models
+from ray_gossip import ConfigError, data, models
 from ray_gossip.builtin.trainer import Trainer
+from ray_gossip.config.loading import dump, load
 from ray_gossip.data.dataset import IMAGENET_SCALE, Scale
 from ray_gossip.data.description import DataDescription
 from ray_gossip.models.inputs import with_expected_scale
@@ -26,7 +27,7 @@ def with_own_head(num_classes):
 
 def frozen_trainer(parts):
     keys = ["model.factory=tests.unit.trainers:with_batch_norm", f"model.freeze={parts}", "train.ema_decay=0.9"]
-    settings = config.load(overrides=keys)
+    settings = load(overrides=keys)
     model = models.build(settings.model, **DIGITS.shapes, seed=0)
     return Trainer(settings, model=model, dataset=DIGITS, shard=EVERYTHING, device=CPU)
 
@@ -75,7 +76,7 @@ def test_run_resumes_only_with_the_same_frozen_parts():
 @pytest.fixture
 def folder_config(tmp_path):
     photos = write_folder(tmp_path / "photos", per_class=2)
-    return lambda *keys: config.load(overrides=["data.name=folder", f"data.root={photos}", "data.image_size=16", *keys])
+    return lambda *keys: load(overrides=["data.name=folder", f"data.root={photos}", "data.image_size=16", *keys])
 
 
 def scale_and_notices(settings):
@@ -106,7 +107,7 @@ def test_weights_of_a_run_with_another_normalization_get_a_notice(folder_config,
 
 
 def test_run_of_an_earlier_version_resumes_with_its_normalization(folder_config, tmp_path):
-    (file := tmp_path / "config.yaml").write_text(config.dump(folder_config(FACTORY)))
+    (file := tmp_path / "config.yaml").write_text(dump(folder_config(FACTORY)))
     assert scale_and_notices(read_run_config(tmp_path))[0] == HALVES
     store_as_before(file, "data.skip_masks")
     assert scale_and_notices(read_run_config(tmp_path)) == (IMAGENET_SCALE, ())

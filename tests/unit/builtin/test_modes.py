@@ -8,7 +8,9 @@ from torch import nn
 
 from ray_gossip import data, models
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.config import DataConfig, ModelConfig, parse
+from ray_gossip.config.data import DataConfig
+from ray_gossip.config.model import ModelConfig
+from ray_gossip.config.schema import parse
 from ray_gossip.state.eval_mode import eval_mode
 from tests import zoo
 from tests.unit.trainers import accuracy_of, build_model, make_trainer, state_of, with_batch_norm

@@ -5,8 +5,7 @@ import torch
 from torch import nn
 
 from ray_gossip.builtin.optimizer import build_optimizer, check_optimizer, lr_factor
-from ray_gossip.config import dump, load, read_yaml
-from ray_gossip.config.loading import to_config
+from ray_gossip.config.loading import dump, load, read_yaml, to_config
 from ray_gossip.driver.user_code_checks import check_user_code_in_process
 from ray_gossip.errors import ConfigError
 from ray_gossip.state.eval_mode import set_optimizer_train_mode

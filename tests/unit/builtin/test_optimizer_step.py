@@ -6,7 +6,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn import functional as F
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError, UserError
 from tests.unit.trainers import build_model, continue_from, make_trainer, snapshot_of, state_of
 

@@ -11,9 +11,12 @@ from torch.nn import functional as F
 from torch.optim.lr_scheduler import MultiStepLR
 from torch.optim.swa_utils import AveragedModel
 
-from ray_gossip import config, data, models
+from ray_gossip import data, models
 from ray_gossip.builtin.optimizer import lr_schedule
 from ray_gossip.builtin.trainer import Trainer
+from ray_gossip.config.data import DataConfig
+from ray_gossip.config.loading import load
+from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.data.mixup import mix_batch
 from ray_gossip.errors import ConfigError
 from tests.unit.builtin.test_trainer import in_colour
@@ -26,7 +29,7 @@ RECIPE = [
 
 
 def image_trainer(*overrides, images=in_colour, model=None, device=CPU):
-    settings = config.load(overrides=["data.factory=a:b", "data.augment=standard", *overrides])
+    settings = load(overrides=["data.factory=a:b", "data.augment=standard", *overrides])
     dataset = data.load(settings.data, factory=images)
     model = model or models.build(settings.model, **dataset.shapes, seed=0)
     return Trainer(settings, model=model, dataset=dataset, shard=torch.arange(dataset.num_train), device=device)
@@ -42,7 +45,7 @@ def test_mixed_and_smoothed_loss_is_that_of_soft_labels():
     trainer, batches = make_trainer(data={"mixup": 5}, train={"label_smoothing": 0.2}), make_trainer().batches
     for _ in range(20):
         inputs, labels = next(batches)
-        inputs, weight = mix_batch(inputs, config.DataConfig(mixup=5), batches.batch_seed)
+        inputs, weight = mix_batch(inputs, DataConfig(mixup=5), batches.batch_seed)
         soft = weight * F.one_hot(labels, 10) + (1 - weight) * F.one_hot(labels.roll(1), 10)
         expected = F.cross_entropy(trainer.model(inputs), soft, label_smoothing=0.2).item()
         trainer.step()
@@ -78,7 +81,7 @@ def test_ema_forgets_a_model_that_has_diverged():
 def test_step_schedule_is_that_of_multi_step_lr():
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1)
     original = MultiStepLR(optimizer, [60, 120, 160], gamma=0.2)
-    factor = lr_schedule(config.OptimizerConfig(schedule="step", milestones=(0.3, 0.6, 0.8), gamma=0.2), 200)
+    factor = lr_schedule(OptimizerConfig(schedule="step", milestones=(0.3, 0.6, 0.8), gamma=0.2), 200)
     for step in range(200):
         assert [factor(step)] == pytest.approx(original.get_last_lr())
         optimizer.step()

@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from ray_gossip import data, models
 from ray_gossip.builtin import evaluation
 from ray_gossip.builtin.trainer import Trainer, choose_memory_format
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.events.notifier import Notifier
 from tests.flat_state import add_delta
 from tests.unit.trainers import (

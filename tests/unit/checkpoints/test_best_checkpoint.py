@@ -7,7 +7,7 @@ import pytest
 
 from ray_gossip.api import launch as drivers
 from ray_gossip.checkpoints.best import check_best_by_metric_is_measured, objective_with_usual_direction
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from tests.unit.checkpoints.test_checkpoint_coordinator import Driver

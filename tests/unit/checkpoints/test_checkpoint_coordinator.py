@@ -7,7 +7,7 @@ import pytest
 from ray_gossip.checkpoints import manifest as manifests
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import describe_checkpoint_damage, list_manifests
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
 from tests.unit.telemetry_records import TOTAL_STEPS, lost, paused, progress, started

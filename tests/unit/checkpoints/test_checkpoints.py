@@ -31,14 +31,15 @@ from ray_gossip.checkpoints.manifest import (
     save_manifest,
 )
 from ray_gossip.checkpoints.writer import CheckpointSaver, CheckpointWriter, load_peer_file
-from ray_gossip.config import Config, parse
 from ray_gossip.config.loading import dump
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.driver.resume import summary_if_finished
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.checkpoint_state import serialize_in_chunks
 from ray_gossip.state.tensors.model_state import ModelState
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.run_log import RunLog
 
 MODEL = {"name": "mlp"}
 

@@ -10,7 +10,7 @@ from ray_gossip.checkpoints.manifest import Manifest, describe_checkpoint_damage
 from ray_gossip.checkpoints.parting import REGULAR, list_checkpoints
 from ray_gossip.checkpoints.position import EpochLayout, Position, SavedPosition
 from ray_gossip.checkpoints.writer import WITHOUT_FILE, CheckpointSaver
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.resume import prepare_starting_point
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import PeerLeft

@@ -10,11 +10,12 @@ import pytest
 
 from ray_gossip import GossipTrainer, cli
 from ray_gossip.checkpoints.manifest import list_checkpoint_folder_steps, list_manifests, prune_checkpoints
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.resume import COMMAND_LINE, PYTHON, checkpoint_place, prepare_starting_point
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.checkpoints.test_checkpoints import write_checkpoint
 
 

@@ -2,8 +2,9 @@
 
 import pytest
 
-from ray_gossip import cli, config
+from ray_gossip import cli
 from ray_gossip.cli.arguments import parse_arguments
+from ray_gossip.config.loading import load
 
 
 @pytest.mark.parametrize(
@@ -11,7 +12,7 @@ from ray_gossip.cli.arguments import parse_arguments
 )
 def test_every_command_with_a_config_takes_the_options(command):
     words = "--gossip_group_size 8 gossip.alpha=0.9 --gossip-min-group-size=3 --gossip_alpha 0.5"
-    gossip = config.load(None, parse_arguments(f"{command} {words}".split()).config).gossip
+    gossip = load(None, parse_arguments(f"{command} {words}".split()).config).gossip
     assert (gossip.group_size, gossip.min_group_size, gossip.alpha) == (8, 3, 0.5)
 
 

@@ -7,10 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ray_gossip.cli.logs import show_logs, wait_for_driver
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.log_files import LogWriter
+from ray_gossip.telemetry.run_log import RunLog
 
 
 @pytest.fixture

@@ -9,18 +9,20 @@ from functools import cache, partial
 import numpy as np
 import pytest
 
-from ray_gossip import cli, config
+from ray_gossip import cli
 from ray_gossip.cli.plan import prediction
 from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
 from ray_gossip.cli.plan.prediction import Conditions, Costs, predict
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.loading import load
 from ray_gossip.mixing import schedule
 from ray_gossip.mixing.forecast import forecast
 from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.mixing.simulation import average_round
 from ray_gossip.mixing.spread import squared_spread
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.mixing.closed_form import contraction, steady_spread
 from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
@@ -321,7 +323,7 @@ def test_costs_are_measured_for_every_width(compression):
 @pytest.mark.thorough
 def test_fixed_cost_is_measured_on_the_model_of_the_config():
     resnet = prediction.build_averaged_state(
-        config.load(overrides=["data.name=cifar10", "data.root=unused", "model.name=resnet20"])
+        load(overrides=["data.name=cifar10", "data.root=unused", "model.name=resnet20"])
     )
     of_vector, of_resnet = (measure_costs(GossipConfig(), has_gpu=False, averaged=each) for each in (None, resnet))
     assert of_resnet.fixed_s > 2 * of_vector.fixed_s

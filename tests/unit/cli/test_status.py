@@ -14,10 +14,13 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.cli.status import status_as_json
-from ray_gossip.config import dump, parse, replace_values
+from ray_gossip.config.loading import dump, replace_values
+from ray_gossip.config.schema import parse
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import Notice, Record, RoundReport, RunResumed
-from ray_gossip.telemetry import Observer, ReplayedRun, Replayer, RunLog, dump_json, replay_run
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.replay import ReplayedRun, Replayer, replay_run
+from ray_gossip.telemetry.run_log import RunLog, dump_json
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.report import build_report
 from tests.unit.telemetry_records import because, evaluation, finished, lost, progress, report, sketches, started

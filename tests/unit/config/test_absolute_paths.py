@@ -2,8 +2,7 @@
 
 import pytest
 
-from ray_gossip.config import load, replace_values
-from ray_gossip.config.loading import with_absolute_paths
+from ray_gossip.config.loading import load, replace_values, with_absolute_paths
 from ray_gossip.errors import ConfigError
 from ray_gossip.swarm.access.identity import SwarmSettings
 

@@ -18,9 +18,9 @@ from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
 from ray_gossip import cli
-from ray_gossip.config import dump, load, parse
 from ray_gossip.config.error_text import dotted_keys
-from ray_gossip.config.loading import read_config
+from ray_gossip.config.loading import dump, load, read_config
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.tuning.settings import SweepConfig
 

@@ -6,12 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip import cli, config, data
+from ray_gossip import cli, data
 from ray_gossip.cli.config_arguments import load_config
 from ray_gossip.cli.standalone import single_peer_config
-from ray_gossip.config import DataConfig, dump, flags_by_key, load, parse, unused_setting_notices
+from ray_gossip.config.data import DataConfig
 from ray_gossip.config.key_reference import USUAL_KEYS, describe_keys
-from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, to_config, write_yaml
+from ray_gossip.config.loading import MAX_BYTES, YamlError, dump, load, read_yaml, to_config, write_yaml
+from ray_gossip.config.schema import parse
+from ray_gossip.config.section import flags_by_key
+from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.driver.preflight import check_configs, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.tuning.settings import SweepConfig
@@ -241,8 +244,8 @@ def test_keys_command_filters_by_prefix(capsys, monkeypatch):
 
 
 def test_saved_config_of_own_loop_leaves_out_defaults_of_built_in_loop():
-    given = config.load(None, ["train.loop=a:b", "train.report_s=2"])
-    tree = config.read_yaml(config.dump(given))
+    given = load(None, ["train.loop=a:b", "train.report_s=2"])
+    tree = read_yaml(dump(given))
     assert {"model", "data", "optimizer"}.isdisjoint(tree)
     assert tree["train"] == {"loop": "a:b", "loop_args": {}, "report_s": 2, "max_restores": 3}
     assert to_config(tree) == given
@@ -254,7 +257,7 @@ def test_saved_config_finds_modules_next_to_the_original(tmp_path, monkeypatch):
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "own_net.py").touch()
     (tmp_path / "mine" / "a.yaml").write_text("model: {factory: 'own_net:build'}")
-    (tmp_path / "saved.yaml").write_text(config.dump(load_config(["mine/a.yaml"])))
+    (tmp_path / "saved.yaml").write_text(dump(load_config(["mine/a.yaml"])))
     sys.path.remove(str(tmp_path / "mine"))
     assert load_config(["saved.yaml"]).module_path == "mine"
     assert str(tmp_path / "mine") in sys.path
@@ -263,7 +266,7 @@ def test_saved_config_finds_modules_next_to_the_original(tmp_path, monkeypatch):
 def test_saved_config_of_job_does_not_point_into_its_working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
-    tree = config.read_yaml(config.dump(config.load(None, ["data.name=cifar10", "data.root=data", "data.cache=/a"])))
+    tree = read_yaml(dump(load(None, ["data.name=cifar10", "data.root=data", "data.cache=/a"])))
     assert (tree["data"]["root"], tree["data"]["cache"]) == ("data", "/a")
 
 
@@ -351,13 +354,13 @@ def test_notices_name_what_a_setting_turns_off(overrides, features):
 )
 def test_key_that_contradicts_gradients_is_refused_with_a_fix_that_works(override):
     with pytest.raises(ConfigError, match=r"contradicts gossip\.average=gradients") as refusal:
-        config.load(overrides=["gossip.average=gradients", override])
+        load(overrides=["gossip.average=gradients", override])
     fix = str(refusal.value).split(" or set ")[1].split()[0]
-    assert config.load(overrides=["gossip.average=gradients", fix]).gossip.averages_gradients
+    assert load(overrides=["gossip.average=gradients", fix]).gossip.averages_gradients
 
 
 def test_choice_may_be_typed_in_any_case_but_other_text_stays():
     typed = ["data.name=CIFAR10", "data.augment=STANDARD", "gossip.steps=Auto", "gossip.compression=8Bit"]
-    loaded = config.load(overrides=[*typed, "data.root=/Data"])
-    assert loaded == config.load(overrides=[*map(str.lower, typed), "data.root=/Data"])
+    loaded = load(overrides=[*typed, "data.root=/Data"])
+    assert loaded == load(overrides=[*map(str.lower, typed), "data.root=/Data"])
     assert loaded.data.root.name == "Data"

@@ -10,7 +10,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.cli.arguments import parse_arguments
-from ray_gossip.config import Config, dump, load, parse, parse_config_text, read_yaml, replace_values, write_yaml
+from ray_gossip.config.loading import dump, load, parse_config_text, read_yaml, replace_values, write_yaml
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.telemetry.outputs.curves import config_text_panel
 

@@ -5,7 +5,8 @@ import math
 import pytest
 
 from ray_gossip.cli.standalone import single_peer_config
-from ray_gossip.config import load, parse
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
 
 

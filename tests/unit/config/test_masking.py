@@ -13,20 +13,13 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.api import launch
-from ray_gossip.config import (
-    Config,
-    check_no_masked_secrets,
-    dump,
-    keys_with_masked_secrets,
-    load,
-    mask_secrets,
-    mask_secrets_in_cli_argument,
-    masked_config,
-    parse,
-)
+from ray_gossip.config.loading import dump, load, mask_secrets_in_cli_argument
+from ray_gossip.config.masking import check_no_masked_secrets, keys_with_masked_secrets, mask_secrets, masked_config
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import ConfigError, SwarmError, mask_secret_patterns
 from ray_gossip.events.records import Notice
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.run_log import RunLog
 from ray_gossip.tuning import sweep as sweeps
 
 

@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip import data
-from ray_gossip.config import DataConfig, parse
+from ray_gossip.config.data import DataConfig
+from ray_gossip.config.schema import parse
 from ray_gossip.data.augment import Augmenter, Normaliser
 from ray_gossip.errors import ConfigError, DataError
 

@@ -14,7 +14,7 @@ import torch
 from torchvision.datasets import CIFAR10
 
 from ray_gossip import data
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.config.data_sources import DATA_SOURCES
 from ray_gossip.data import tiny_imagenet
 from ray_gossip.data.node_cache import node_lock

@@ -12,7 +12,7 @@ from torchvision.datasets import ImageFolder
 
 from ray_gossip import data
 from ray_gossip.cli.data_prepare import prepare
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data import folder
 from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import ConfigError, DataError

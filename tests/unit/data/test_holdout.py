@@ -3,14 +3,15 @@
 import pytest
 import torch
 
-from ray_gossip import config, data
+from ray_gossip import data
 from ray_gossip.builtin.trainer import select_shard
+from ray_gossip.config import loading
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep
 
 
 def load(*words, factory=None):
-    settings = config.load(None, words)
+    settings = loading.load(None, words)
     return settings, data.load(settings.data, factory=factory)
 
 

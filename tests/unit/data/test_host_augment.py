@@ -13,7 +13,7 @@ from torchvision import transforms
 from torchvision.transforms import v2
 
 from ray_gossip import data
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.mixup import mix_batch
 from ray_gossip.data.resized_crops import ResizedCropper, draw_crops
 from ray_gossip.errors import ConfigError

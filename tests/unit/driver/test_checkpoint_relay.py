@@ -10,7 +10,7 @@ from ray_gossip.checkpoints.manifest import Manifest, ResumeSource, describe_che
 from ray_gossip.checkpoints.parting import list_checkpoints
 from ray_gossip.checkpoints.place_access import DIRECT
 from ray_gossip.checkpoints.writer import CheckpointSaver, load_peer_file
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.driver import checkpoint_relay
 from ray_gossip.errors import SwarmError
 

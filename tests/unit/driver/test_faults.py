@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.config import Config, parse
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Fault, Notice

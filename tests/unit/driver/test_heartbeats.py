@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.shared_memory import SharedSignals
 from ray_gossip.swarm.network import network_server

@@ -7,7 +7,8 @@ import pytest
 import ray
 from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply, NodeStatus
 
-from ray_gossip.config import load, parse
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import parse
 from ray_gossip.driver import placement
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.resources import check_swarm_fits, local_machine_resources, num_swarms_that_fit, peer_bundle

@@ -11,7 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.cli.doctor import check_nodes
-from ray_gossip.config import Config, GossipConfig, load, parse
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.driver.node_checks import MISSING, NodeFacts, NodeReport, package_versions
 from ray_gossip.driver.preflight import (
     check_configs,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.actor import PeerFailure
 from ray_gossip.driver.replacement import STABLE_S
 from ray_gossip.errors import DataError

@@ -10,7 +10,7 @@ from ray_gossip import GossipTrainer, cli
 from ray_gossip.api import launch
 from ray_gossip.checkpoints.manifest import save_manifest
 from ray_gossip.checkpoints.position import BlockSet, EpochLayout, Position, SavedPosition
-from ray_gossip.config import dump, load
+from ray_gossip.config.loading import dump, load
 from ray_gossip.driver.resume import (
     config_for_resume,
     describe_config_changes,

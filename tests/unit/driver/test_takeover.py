@@ -13,14 +13,15 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.writer import CheckpointWriter
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.outbox import Outbox
 from ray_gossip.driver.supervised_peer import PeerLifecycle
 from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.driver.takeover import find_live_peers
 from ray_gossip.events.records import Notice, PeerDone, PeerLost, Progress, to_json
-from ray_gossip.telemetry import Observer, RunLog, dump_json, restore_observer
-from ray_gossip.telemetry.replay import read_records
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.replay import read_records, restore_observer
+from ray_gossip.telemetry.run_log import RunLog, dump_json
 from tests.unit.fake_cluster import MODEL, fake_cluster, training_cluster
 from tests.unit.telemetry_records import progress, started
 

@@ -15,8 +15,9 @@ from torch import nn
 
 from ray_gossip import data, models
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.config import Config, load, parse
 from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.driver.user_code_checks import (
     check_user_code_in_process,
     check_user_code_in_subprocess,

@@ -16,7 +16,7 @@ from ray_gossip.events.causes import (
 from ray_gossip.events.records import to_json
 from ray_gossip.migrations.runs import parse_causes
 from ray_gossip.swarm.link.external_records import pack_record, unpack_record
-from ray_gossip.telemetry import read_records
+from ray_gossip.telemetry.replay import read_records
 from tests.unit.telemetry_records import finished, report
 
 CAUSES = (Cause(Code.NO_GROUP, "3"), Cause(Code.UNREACHABLE, peer_index=1), Cause(Code.TOO_LATE, "2.5", 102))

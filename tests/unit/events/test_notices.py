@@ -9,11 +9,13 @@ import pytest
 
 import ray_gossip
 from ray_gossip.cli.arguments import main
-from ray_gossip.config import Config, flags_by_key, load
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import Config
+from ray_gossip.config.section import flags_by_key
 from ray_gossip.events.notice_codes import NOTICE_CODES, warning_code
 from ray_gossip.events.notifier import Notifier, lines_to_print
 from ray_gossip.events.records import Notice, from_json
-from ray_gossip.telemetry import Observer
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.console import warning_lines
 from ray_gossip.telemetry.outputs.status_text import format_events, format_status_line, print_summary
 from ray_gossip.telemetry.replay import replay_run

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch._inductor import config as compiler_config
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.host.worker import WorkerSpec
 
 

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.events.records import Evaluating, Notice, Paused
 from ray_gossip.host.watchdog import Watchdog
 from ray_gossip.loop.session import Session, no_hang_timeout, use_session
-from ray_gossip.telemetry import Observer
+from ray_gossip.telemetry.observer import Observer
 from tests.unit.telemetry_records import Clock, lost, progress, started
 
 

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from ray_gossip import config, data
-from ray_gossip.config import DataConfig
+from ray_gossip import data
+from ray_gossip.config import loading
+from ray_gossip.config.data import DataConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.images.layout import Folder, _find_splits_by_name
 
@@ -222,9 +223,9 @@ def test_masks_are_named_and_can_be_kept(tmp_path):
 def test_wrong_split_is_named(tmp_path, keys, message):
     write_layout(tmp_path, "2019/a 2019/b 2020/a 2020/b")
     with pytest.raises((ConfigError, DataError), match=message):
-        data.load(config.load(overrides=["data.name=folder", f"data.root={tmp_path}", *keys.split()]).data)
+        data.load(loading.load(overrides=["data.name=folder", f"data.root={tmp_path}", *keys.split()]).data)
 
 
 @pytest.mark.parametrize("name", ["2024", "007", "1.10"])
 def test_root_may_look_like_a_number(name):
-    assert config.load(overrides=["data.name=folder", f"data.root={name}"]).data.root.name == name
+    assert loading.load(overrides=["data.name=folder", f"data.root={name}"]).data.root.name == name

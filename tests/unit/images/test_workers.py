@@ -15,7 +15,7 @@ from sklearn.datasets import load_sample_image
 
 from ray_gossip import data
 from ray_gossip.cli.data_prepare import prepare
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import DataError
 from ray_gossip.images.disk_cache import DiskCache, cache_folder, used_bytes
@@ -161,8 +161,9 @@ def test_worker_that_always_dies_is_an_error(config, monkeypatch):
 
 PEER = """
 import sys, torch
-from ray_gossip import config, data
-keys = config.DataConfig.model_validate_json(sys.argv[1])
+from ray_gossip import data
+from ray_gossip.config.data import DataConfig
+keys = DataConfig.model_validate_json(sys.argv[1])
 dataset = data.load(keys)
 for _ in data.batches_of(dataset, torch.arange(dataset.num_train), keys, seed=0, device=torch.device("cpu")):
     print(flush=True)

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import ray_gossip
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from ray_gossip.integrations import trainer_peer as callback_module

@@ -12,7 +12,7 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ray_gossip
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.swarm.access.auth_tokens import Secret

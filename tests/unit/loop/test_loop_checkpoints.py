@@ -18,7 +18,7 @@ from torch import nn
 
 from ray_gossip.checkpoints.manifest import ResumeSource, file_folder
 from ray_gossip.checkpoints.writer import CheckpointSaver
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import UserError
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.session import Session, StopRequested

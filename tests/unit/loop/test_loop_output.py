@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.loop.metrics import metrics_to_scalars
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.swarm.protocol.members import Roster

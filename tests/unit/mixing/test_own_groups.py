@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from ray_gossip.config import dump, load
+from ray_gossip.config.loading import dump, load
 from ray_gossip.driver.preflight import check_configs, check_gossip_settings, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError
 from ray_gossip.mixing.forecast import forecast

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.own_groups import label_components
 from ray_gossip.mixing.forecast import forecast
 from ray_gossip.mixing.schedule import (

@@ -9,8 +9,10 @@ import torchvision
 from torchvision.datasets.folder import default_loader
 from torchvision.models import get_model, get_model_builder, get_model_weights
 
-from ray_gossip import config, data, load_model, models
+from ray_gossip import data, load_model, models
 from ray_gossip.builtin.trainer import Trainer
+from ray_gossip.config.loading import dump
+from ray_gossip.config.schema import parse
 from ray_gossip.data.description import DataDescription
 from ray_gossip.models.inputs import with_expected_scale
 from ray_gossip.models.weights import load_weights
@@ -98,7 +100,7 @@ def test_model_trains_resumes_and_predicts_as_in_its_library(name, tmp_path, mon
     size = next((size for part, size in SIZES.items() if part in name), 64)
     photos = write_folder(tmp_path / "photos", per_class=2, size=(size + 20, size + 20))
     has_weights = name.startswith("torchvision/") or timm.is_model_pretrained(name.removeprefix("timm/"))
-    settings = config.parse(
+    settings = parse(
         {
             "data": {"name": "folder", "root": photos, "image_size": size, "batch_size": 2},
             "model": {"name": name, "pretrained": has_weights},  # for the normalization; nothing is downloaded
@@ -124,7 +126,7 @@ def test_model_trains_resumes_and_predicts_as_in_its_library(name, tmp_path, mon
 
     # Its files load here and in the library.
     torch.save(saved, file)
-    (tmp_path / "config.yaml").write_text(config.dump(settings))
+    (tmp_path / "config.yaml").write_text(dump(settings))
     (tmp_path / "model.json").write_bytes(DataDescription.of(resumed.dataset, settings.data).to_json())
     loaded, plain = load_model(tmp_path), build_plain(name, num_classes=3, size=size)
     plain.load_state_dict(torch.load(file, weights_only=True))

@@ -7,7 +7,8 @@ import torchvision
 from torch import nn
 
 from ray_gossip import models
-from ray_gossip.config import ModelConfig, parse
+from ray_gossip.config.model import ModelConfig
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.models.inputs import with_expected_scale
 from ray_gossip.models.weights import load_weights

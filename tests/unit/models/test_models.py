@@ -6,7 +6,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from ray_gossip import models
-from ray_gossip.config import ModelConfig
+from ray_gossip.config.model import ModelConfig
 from ray_gossip.errors import ConfigError
 from ray_gossip.models.weights import load_weights
 

@@ -16,9 +16,9 @@ import jsonschema
 import pytest
 import yaml
 
-from ray_gossip import config
 from ray_gossip.cli.arguments import parse_arguments
 from ray_gossip.cli.submission import ENVIRONMENT
+from ray_gossip.config.loading import load
 from ray_gossip.driver import ray_metrics, run
 
 ROOT = Path(__file__).parents[3]
@@ -66,7 +66,7 @@ def test_metrics_are_refreshed_while_peers_send_no_records(tmp_path: Path, monke
     monkeypatch.setattr(ray_metrics, "_EVERY_S", 0.0)
     monkeypatch.setattr("ray.util.metrics.Gauge.set", lambda gauge, *_, **__: was_set.update([gauge.info["name"]]))
     monkeypatch.setattr(run, "Supervisor", QuietSwarm)
-    quiet = run.Run(config.load(), run_id="r", run_dir=tmp_path / "run", started_at=0.0)
+    quiet = run.Run(load(), run_id="r", run_dir=tmp_path / "run", started_at=0.0)
     told = (record for record in quiet.train_and_yield_records() if record is None)
     assert [*itertools.islice(told, 5)] == [None] * 5
     assert was_set["gossip_live_peers"] >= 5
@@ -77,7 +77,7 @@ def test_kuberay_job_has_enough_gpus_and_required_mounts() -> None:
     job = read("rayjob.yaml")["spec"]
     options = parse_arguments(words_of(job["entrypoint"]))
     file, *overrides = options.config
-    asked = config.load(Path(file), overrides).swarm
+    asked = load(Path(file), overrides).swarm
     (gpus,) = job["rayClusterSpec"]["workerGroupSpecs"]
     (worker,) = gpus["template"]["spec"]["containers"]
     assert asked.num_peers * asked.gpus_per_peer <= gpus["replicas"] * int(
@@ -94,7 +94,7 @@ def test_kuberay_job_has_enough_gpus_and_required_mounts() -> None:
 def test_kuberay_job_leaves_time_to_save_before_anything_is_killed() -> None:
     job = read("rayjob.yaml")["spec"]
     file, *overrides = parse_arguments(words_of(job["entrypoint"])).config
-    stop_s = config.load(Path(file), overrides).swarm.stop_s
+    stop_s = load(Path(file), overrides).swarm.stop_s
     assert 40 <= stop_s < float(ENVIRONMENT["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"])
 
     cluster = job["rayClusterSpec"]

@@ -13,9 +13,9 @@ import pytest
 from ray.scripts.scripts import get_auth_token
 from ray.scripts.scripts import start as ray_start
 
-from ray_gossip import config
 from ray_gossip.cli.arguments import parse_arguments
 from ray_gossip.cli.config_arguments import split_config_arguments
+from ray_gossip.config.loading import load, load_unvalidated_tree
 from ray_gossip.tuning import sweep
 from tests.pages import PAGES, ROOT, Command, blocks, commands, save_files
 
@@ -81,10 +81,10 @@ def check(arguments: list[str]) -> None:
     options = parse_arguments(arguments)
     name, overrides = split_config_arguments(options.config)
     file = None if name is None else Path(name.replace("s3://BUCKET", "runs"))
-    if options.command in ("tune", "submit") and "space" in config.load_unvalidated_tree(file, overrides):
+    if options.command in ("tune", "submit") and "space" in load_unvalidated_tree(file, overrides):
         sweep.load(file, overrides)
     elif options.command in TAKE_A_CONFIG:
-        config.load(file, overrides)
+        load(file, overrides)
 
 
 def test_python_blocks_have_valid_syntax() -> None:

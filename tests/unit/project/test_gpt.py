@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from ray_gossip import cli, config, data, models
+from ray_gossip import cli, data, models
+from ray_gossip.config.loading import dump, load
 from ray_gossip.data.text import load_text, to_tokens
 from ray_gossip.driver.resume import config_for_resume
 from ray_gossip.driver.user_code_checks import check_user_code_in_process
@@ -163,9 +164,9 @@ def test_unusable_text_gets_one_line_before_anything_starts(words, message, tmp_
 def test_saved_config_that_names_gpt_module_builds_and_resumes_without_it(tmp_path):
     (tmp_path / "input.txt").write_text(TEXT)
     words = ["model.factory=gpt:GPT", "data.factory=gpt:load_text", f"data.args.path={tmp_path / 'input.txt'}"]
-    saved = config.load(CONFIGS / "gpt.yaml", words)
+    saved = load(CONFIGS / "gpt.yaml", words)
     check_user_code_in_process(saved)
     assert isinstance(models.build(saved.model, **data.load(saved.data).shapes, seed=0), GPT)
-    (tmp_path / "config.yaml").write_text(config.dump(saved))
+    (tmp_path / "config.yaml").write_text(dump(saved))
     (tmp_path / "events.jsonl").touch()
     assert config_for_resume(tmp_path, None)[0] == saved

@@ -8,8 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ray_gossip.config import read_yaml
-from ray_gossip.config.loading import YamlError
+from ray_gossip.config.loading import YamlError, read_yaml
 from ray_gossip.config.section import check_function_path
 from ray_gossip.errors import ConfigError, is_secret_name, mask_secrets_for_printing
 from ray_gossip.system.addresses import check_multiaddr

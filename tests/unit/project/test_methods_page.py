@@ -2,8 +2,8 @@
 
 import pytest
 
-from ray_gossip.config import parse, replace_values
-from ray_gossip.config.loading import read_yaml
+from ray_gossip.config.loading import read_yaml, replace_values
+from ray_gossip.config.schema import parse
 from ray_gossip.config.unused_settings import setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.mixing.schedule import groups_for_round

@@ -10,14 +10,12 @@ from torch import nn
 
 import ray_gossip
 from ray_gossip import GossipTrainer
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError, UserError
 
 
 def test_importing_package_loads_no_heavy_dependencies():
-    program = (
-        "import sys, ray_gossip, ray_gossip.config; print({'torch', 'ray', 'hivemind', 'numpy'} & set(sys.modules))"
-    )
+    program = "import sys, ray_gossip, ray_gossip.config.loading; print({'torch', 'ray', 'hivemind', 'numpy'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60.0)
     assert done.stdout == "set()\n"
 

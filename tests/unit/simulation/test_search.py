@@ -16,7 +16,7 @@ from benchmarks.support.search.run import Run
 from benchmarks.support.search.scenarios import EVENTS, SETTINGS, draw_scenario, possible_pairs
 from benchmarks.support.simulation import scheduler
 from benchmarks.support.simulation.runner import SimulationError, simulate, simulated
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 
 pytestmark = pytest.mark.thorough
 

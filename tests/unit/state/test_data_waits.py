@@ -6,10 +6,10 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import Notice
 from ray_gossip.state.data_waits import DataWaitMeter
-from ray_gossip.telemetry import Observer
+from ray_gossip.telemetry.observer import Observer
 from tests import simulated_device
 
 

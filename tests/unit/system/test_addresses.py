@@ -12,7 +12,7 @@ from hivemind.utils.multiaddr import Multiaddr
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.swarm.access.identity import ListenOptions
 from ray_gossip.system.addresses import PortReserver, check_address_free, check_identity_file, check_multiaddr

@@ -15,13 +15,14 @@ from pyarrow import fs
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ray_gossip.api.gossip_trainer import GossipTrainer
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.system.screen import failsafe_stream, flush_or_redirect_to_devnull
 from ray_gossip.system.storage import AppendOnlyFile
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.telemetry_records import progress, started
 
 

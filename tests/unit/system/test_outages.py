@@ -12,7 +12,7 @@ from ray_gossip import cli
 from ray_gossip.checkpoints.manifest import PARTING_STEP, Manifest, describe_checkpoint_damage, list_manifests
 from ray_gossip.checkpoints.parting import list_checkpoints
 from ray_gossip.checkpoints.writer import CheckpointWriter
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.coordinator_runner import CoordinatorRunner
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import outages, storage

@@ -8,12 +8,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.errors import ResourceError
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.system import usage as usages
 from ray_gossip.system.usage import UsageMeter, check_memory, free_and_total_memory
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.telemetry.warnings.diagnostics import Diagnostics
 from tests.unit.telemetry_records import GB, started, usage
 

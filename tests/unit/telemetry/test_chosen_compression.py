@@ -7,10 +7,12 @@ from dataclasses import replace
 import pytest
 
 from ray_gossip import cli
-from ray_gossip.config import load, unused_setting_notices
+from ray_gossip.config.loading import load
+from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.loop.stderr_reporter import StderrReporter
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.status_text import print_summary
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.telemetry_records import a_config, curve, progress, report, started
 
 

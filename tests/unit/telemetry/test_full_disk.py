@@ -11,7 +11,7 @@ import torch
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import describe_checkpoint_damage, list_manifests
 from ray_gossip.checkpoints.writer import CheckpointWriter
-from ray_gossip.config import Config
+from ray_gossip.config.schema import Config
 from tests.unit.telemetry_records import progress, started
 
 ROOT = Path(__file__).parents[3]

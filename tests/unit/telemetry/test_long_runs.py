@@ -13,15 +13,18 @@ from rich.console import Console
 from ray_gossip import cli
 from ray_gossip.cli.plan.measurement import measure_run
 from ray_gossip.cli.status import status_as_json
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import NUM_DETAILED_PEERS, Fault, RoundReport, RoundSummary, RunResumed
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.swarm.link.external_records import pack_record, unpack_record
-from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, replay_run, restore_observer
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.console import peer_table
 from ray_gossip.telemetry.outputs.status_text import format_status_line
 from ray_gossip.telemetry.recovery import RecoveryTracker
+from ray_gossip.telemetry.replay import replay_run, restore_observer
+from ray_gossip.telemetry.run_log import RunLog
+from ray_gossip.telemetry.state.swarm_state import SwarmRound, SwarmState
 from tests.unit.telemetry_records import a_swarm, evaluation, events, finished, fold, lost, progress, report, started
 
 DAY_S = 24 * 3600.0

@@ -14,11 +14,14 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.plugins.custom_scalar.layout_pb2 import Layout
 
-from ray_gossip.config import load, parse
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.resume import check_no_earlier_checkpoints
 from ray_gossip.events.records import PeerLeft, Record, RunResumed
-from ray_gossip.telemetry import Observer, RunLog, archive_earlier_attempt, has_untrained_run, remove_untrained_run
+from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt, has_untrained_run, remove_untrained_run
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.curves import CurveBuilder, custom_scalars_layout
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.telemetry_records import (
     NUM_PEERS,
     TOTAL_STEPS,

@@ -9,15 +9,16 @@ import pytest
 from rich.cells import cell_len
 
 from ray_gossip.cli import status
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.ray_metrics import ascii_metric_label
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice, Reported
 from ray_gossip.loop.stderr_reporter import print_notice
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.console import LiveView, PlainView, open_console
 from ray_gossip.telemetry.outputs.curves import summary_text_panel
 from ray_gossip.telemetry.outputs.status_text import print_summary
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.telemetry_records import accumulated, because, curve, lost, progress, report, started
 
 CONFIG = parse({"swarm": {"num_peers": 2}, "train": {"loop": "mine:train"}})

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ray_gossip import config
+from ray_gossip.config.loading import dump, load, replace_values
 from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
@@ -12,13 +12,13 @@ from ray_gossip.tuning.trial import scale_eval_interval
 
 def test_epochs_and_local_steps_replace_each_other(tmp_path):
     (path := tmp_path / "config.yaml").write_text("train: {epochs: 3}")
-    with_epochs = config.load(path)
+    with_epochs = load(path)
     assert (with_epochs.train.epochs, with_epochs.train.local_steps) == (3, None)
-    with_steps = config.load(path, ["train.local_steps=7"])
+    with_steps = load(path, ["train.local_steps=7"])
     assert (with_steps.train.epochs, with_steps.train.local_steps) == (None, 7)
-    assert config.replace_values(with_steps, {"train.epochs": 3}) == with_epochs
-    path.write_text(config.dump(with_epochs))
-    assert config.load(path) == with_epochs
+    assert replace_values(with_steps, {"train.epochs": 3}) == with_epochs
+    path.write_text(dump(with_epochs))
+    assert load(path) == with_epochs
 
 
 @pytest.mark.parametrize(
@@ -32,19 +32,19 @@ def test_epochs_and_local_steps_replace_each_other(tmp_path):
 )
 def test_invalid_epochs_or_local_steps_are_rejected(words, message):
     with pytest.raises(ConfigError, match=message):
-        config.load(overrides=words)
+        load(overrides=words)
 
 
 def test_epochs_with_own_loop_are_reported_as_unused():
-    (notice,) = unused_setting_notices(config.load(overrides=["train.epochs=3", "train.loop=mine:loop"]))
+    (notice,) = unused_setting_notices(load(overrides=["train.epochs=3", "train.loop=mine:loop"]))
     assert "train.epochs is skipped" in notice
 
 
 @pytest.mark.parametrize(("length", "is_compared"), [("train.epochs=10", False), ("train.local_steps=100", True)])
 def test_trials_evaluate_after_equally_many_samples(length, is_compared):
-    base = config.load(overrides=[length, "train.eval_every=24"])
+    base = load(overrides=[length, "train.eval_every=24"])
     for values in ({}, {"data.batch_size": 8}, {"swarm.num_peers": 6}, {"train.accumulate": 2}):
-        trial = scale_eval_interval(config.replace_values(base, values), base, is_compared=is_compared)
+        trial = scale_eval_interval(replace_values(base, values), base, is_compared=is_compared)
         assert trial.train.eval_every * trial.samples_per_swarm_step == 24 * base.samples_per_swarm_step
 
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from ray_gossip.config import Config
 from ray_gossip.config.emulate import EmulateConfig
+from ray_gossip.config.schema import Config
 from ray_gossip.events.records import Reported
 from ray_gossip.loop.round_sampling import RoundSampler
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.ddp_costs import DdpCosts, slowest_compute_s
 from ray_gossip.tuning.measurements import Measurements

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip import config
+from ray_gossip.config import loading
 from ray_gossip.config.loading import dump_changes
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
@@ -235,5 +235,5 @@ def test_changes_alone_restore_a_config(path, tmp_path):
     words = ["tune.seeds=1", "tune.baselines=all", "data.root=photos"]
     whole = sweeps.load(path, words).config({})
     (tmp_path / "best.yaml").write_text(text := dump_changes(whole))
-    assert config.load(tmp_path / "best.yaml") == whole
+    assert loading.load(tmp_path / "best.yaml") == whole
     assert len(text.splitlines()) < 40

@@ -9,7 +9,9 @@ from unittest import mock
 
 import pytest
 
-from ray_gossip import config as configs
+from ray_gossip.config.loading import replace_values
+from ray_gossip.config.schema import Config
+from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.points import is_spared
@@ -117,9 +119,9 @@ def test_pbt_accepts_gossip_lr_and_batch_size_keys():
     ids=["too many", "none is a config"],
 )
 def test_oversized_or_invalid_grid_is_rejected_quickly(words):
-    validate = mock.Mock(wraps=configs.Config.model_validate.__func__)
+    validate = mock.Mock(wraps=Config.model_validate.__func__)
     with (
-        mock.patch.object(configs.Config, "model_validate", classmethod(validate)),
+        mock.patch.object(Config, "model_validate", classmethod(validate)),
         pytest.raises(ConfigError, match=r"^space: "),
     ):
         points(*words)
@@ -219,7 +221,7 @@ def test_trial_config_applies_sampled_values_to_base_config():
     varied = sweep("space.gossip.seconds.uniform=[1, 2]", "gossip.group_size=4", "gossip.steps=10")
     config = varied.config({"gossip.seconds": 1.5})
     assert (config.gossip.seconds, config.gossip.steps, config.gossip.group_size) == (1.5, None, 4)
-    assert configs.replace_values(config, {"gossip.seconds": None, "gossip.steps": 10}) == varied.base
+    assert replace_values(config, {"gossip.seconds": None, "gossip.steps": 10}) == varied.base
 
 
 def test_custom_model_arguments_can_be_swept():
@@ -318,7 +320,7 @@ def test_sweep_says_once_at_its_start_what_a_setting_turns_off(searcher):
 def test_sweep_skips_a_key_with_the_words_of_a_run(key, values, words):
     varied = sweep(f"space.{key}.grid={values}", *words)
     (_,), (notice,) = varied.sample_points()
-    (of_run,) = configs.unused_setting_notices(varied.config({key: values[-1]}))
+    (of_run,) = unused_setting_notices(varied.config({key: values[-1]}))
     assert notice.text.endswith(f"; {of_run}")
 
 

@@ -12,8 +12,8 @@ import pytest
 from ray.tune.logger import JsonLoggerCallback
 
 from ray_gossip import cli
-from ray_gossip import config as configs
 from ray_gossip.api import launch
+from ray_gossip.config.loading import load, read_yaml, replace_values
 from ray_gossip.errors import ConfigError
 from ray_gossip.migrations import FORMAT
 from ray_gossip.tuning import plots
@@ -106,7 +106,7 @@ def test_swept_values_round_trip_through_best_and_sweep_yaml(value, tmp_path):
     (best,) = rank_settings(sweep, [outcome_with("loss", value)])
     (tmp_path / "best.yaml").write_text(_best_config_yaml(sweep, best, verdict=[f"{value} is ahead"]))
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
-    assert configs.load(tmp_path / "best.yaml") == configs.replace_values(sweep.base, {KEY: value})
+    assert load(tmp_path / "best.yaml") == replace_values(sweep.base, {KEY: value})
     assert sweeps.load_saved_sweep(str(tmp_path)) == sweep
 
 
@@ -116,7 +116,7 @@ def test_swept_values_round_trip_through_best_and_sweep_yaml(value, tmp_path):
 def test_best_config_has_neither_faults_nor_emulation(faults, tmp_path):
     sweep = sweeps.load(None, ["space.gossip.alpha.grid=[0.5]", "emulate.mbit_per_s=10", "tune.seeds=1", faults])
     best = rank_settings(sweep, run_made_up(sweep))[0]
-    tree = configs.read_yaml(_best_config_yaml(sweep, best, verdict=[]))
+    tree = read_yaml(_best_config_yaml(sweep, best, verdict=[]))
     assert tree == {"format": FORMAT, "gossip": {"alpha": 0.5}}
 
 

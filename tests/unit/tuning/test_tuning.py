@@ -12,11 +12,11 @@ import pytest
 from ray import tune
 from ray.tune.execution.tune_controller import TuneController
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Reported
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.checkpoint_cleaner import CheckpointCleaner

@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from ray_gossip import cli, config
+from ray_gossip import cli
+from ray_gossip.config.loading import load
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.points import is_spared
@@ -83,7 +84,7 @@ def test_swept_seeds_are_ranked_by_their_mean_and_best_config_keeps_its_own(tmp_
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
     report = write_report(sweep, outcomes, place=str(tmp_path), folder=tmp_path)
     assert len(outcomes) == 6
-    best = config.load(tmp_path / "best.yaml")
+    best = load(tmp_path / "best.yaml")
     assert (best.optimizer.lr, best.seed) == (0.05, 0)
     earlier = {
         key: value for key, value in report.items() if key not in ("settings", "conditions", "verdict", "gap_metric")

@@ -10,7 +10,7 @@ from statistics import fmean
 import pandas as pd
 import pytest
 
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.report import build_report, write_report
@@ -135,8 +135,8 @@ def test_all_outputs_name_the_same_winner(seed, tmp_path):
 
     roles = {"one_peer": {"baseline": "one_peer", "one_peer_of": None}}
     configs = [sweep.config(roles.get(name, {"variant": name}) | {"optimizer.lr": lr}) for name, lr in winners.values()]
-    assert [config.load(tmp_path / each["best_config"]) for each in conditions] == configs
-    assert config.load(tmp_path / "best.yaml") == configs[0]
+    assert [load(tmp_path / each["best_config"]) for each in conditions] == configs
+    assert load(tmp_path / "best.yaml") == configs[0]
     assert not configs[0].emulate.is_enabled
 
     *_, rows = hparams_table(tmp_path)

@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from ray_gossip.config import Config, dump, read_yaml
-from ray_gossip.config.loading import dotted_items
+from ray_gossip.config.loading import dotted_items, dump, read_yaml
+from ray_gossip.config.schema import Config
 from ray_gossip.errors import first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.mirror import location

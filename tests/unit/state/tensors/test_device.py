@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ResourceError, SwarmError
 from ray_gossip.state.tensors.device import reserved_device, standalone_device
 

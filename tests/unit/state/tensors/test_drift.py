@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.utils import parametrizations, prune, spectral_norm
 from torchmetrics import MeanMetric
 
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.errors import UserError
 from ray_gossip.state.tensors.drift import DriftCheck
 from ray_gossip.state.tensors.model_state import ModelState
@@ -162,7 +162,7 @@ def test_extra_tensor_that_cannot_be_averaged_is_rejected(pattern, message):
 
 @pytest.mark.parametrize(("text", "names"), [("ema", ("ema",)), ("[0, head]", ("0", "head")), ("[]", ())])
 def test_extra_tensors_setting_accepts_single_name_or_list(text, names):
-    assert config.load(overrides=[f"gossip.extra_tensors={text}"]).gossip.extra_tensors == names
+    assert load(overrides=[f"gossip.extra_tensors={text}"]).gossip.extra_tensors == names
 
 
 @pytest.mark.parametrize(

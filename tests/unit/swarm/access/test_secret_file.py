@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.errors import UserError
 from ray_gossip.swarm.access.auth_tokens import PEER_FOLDERS, Secret
 from ray_gossip.swarm.access.secret_file import (

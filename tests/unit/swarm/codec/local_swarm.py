@@ -6,7 +6,7 @@ from functools import partial
 import torch
 from torch import nn
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.mixing.update_samples import SampleExchange
 from ray_gossip.mixing.worth import Worth

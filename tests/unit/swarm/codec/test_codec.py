@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.state.gradients import ModelGradients
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.swarm.codec import rank_rows
 from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
 from ray_gossip.swarm.codec.quantization import BLOCK, quantize

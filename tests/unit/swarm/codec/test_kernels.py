@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState

@@ -6,7 +6,8 @@ import random
 import pytest
 import torch
 
-from ray_gossip import config
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.state.tensors.host_link import HostLink
@@ -271,10 +272,10 @@ def test_member_that_expects_fragments_costs_one_round_and_no_reference():
 @pytest.mark.parametrize("value", [True, -1, 1001, 2.5, "many", None])
 def test_bad_rank_is_refused(value):
     with pytest.raises(ConfigError, match="expected auto, false, or a rank from 1 to 1000"):
-        config.parse({"gossip": {"low_rank": value}})
+        parse({"gossip": {"low_rank": value}})
 
 
 @pytest.mark.parametrize("other", ["fragments=2", "compression=8bit", "outer=nesterov", "schedule=random"])
 def test_fixed_rank_refuses_keys_that_need_fragments(other):
     with pytest.raises(ConfigError, match=f"low_rank=4 does not work with gossip.{other}"):
-        config.load(overrides=["gossip.low_rank=4", f"gossip.{other}"])
+        load(overrides=["gossip.low_rank=4", f"gossip.{other}"])

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from tests.unit.swarm.codec.local_swarm import LocalSwarm

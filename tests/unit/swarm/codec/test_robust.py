@@ -7,8 +7,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.config import parse
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.swarm.codec.robust_mean import CLIP_RADIUS, robust_mean
 from ray_gossip.swarm.protocol.rounds import Round

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import (
     device_memory_bytes,

@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.optimizers.optimizer_group import SecondMoment

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from benchmarks.support.real_peers import VectorState
-from ray_gossip import config
-from ray_gossip.config import parse
+from ray_gossip.config.loading import load
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
@@ -65,7 +65,7 @@ class KilledInItsAllReduce(Rounds):
 
 
 def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
-    settings = config.load(overrides=["gossip.steps=1", *overrides])
+    settings = load(overrides=["gossip.steps=1", *overrides])
     engine = GossipEngine(settings, network)
     engine.attach(VectorState(torch.zeros(4)))
     engine.join(num_initial_peers=2)

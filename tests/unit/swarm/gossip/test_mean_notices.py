@@ -3,7 +3,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices

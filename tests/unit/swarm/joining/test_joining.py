@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.swarm_entry import start_swarm

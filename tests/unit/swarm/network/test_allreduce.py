@@ -11,7 +11,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.codec.quantization import BlockLayout, dequantize, quantize
 from ray_gossip.swarm.codec.slices import MessageSlicer, Slices

@@ -6,7 +6,7 @@ from collections import namedtuple
 import pytest
 import torch
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.codec.quantization import BlockLayout, quantize
 from ray_gossip.swarm.codec.slices import MessageSlicer

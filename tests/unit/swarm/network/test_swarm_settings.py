@@ -6,21 +6,21 @@ from concurrent.futures import Future
 import pytest
 from hivemind.utils import ValueWithExpiration, get_dht_time
 
-from ray_gossip import config
+from ray_gossip.config.loading import load
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.swarm.access.identity import SwarmSettings
 from ray_gossip.swarm.network.discovery import read_swarm_settings
 
 
 def swarm_settings(*overrides):
-    return SwarmSettings.from_config(config.load(None, overrides), run_id="a-run", has_driver=True)
+    return SwarmSettings.from_config(load(None, overrides), run_id="a-run", has_driver=True)
 
 
 @pytest.mark.parametrize(
     "words", [(), ("gossip.alpha=0.5",), ("swarm.num_peers=9", "data.batch_size=7"), ("optimizer.lr=1", "data.root=/x")]
 )
 def test_peers_may_differ_in_non_shared_settings(words):
-    swarm_settings().check_config_matches(config.load(None, words))
+    swarm_settings().check_config_matches(load(None, words))
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_peers_may_differ_in_non_shared_settings(words):
 )
 def test_settings_mismatch_error_lists_values_to_use(of_swarm, own, advice):
     with pytest.raises(ConfigError, match=advice + "$"):
-        swarm_settings(of_swarm).check_config_matches(config.load(None, [own]))
+        swarm_settings(of_swarm).check_config_matches(load(None, [own]))
 
 
 class OneRecord:

@@ -2,7 +2,8 @@
 
 import math
 
-from ray_gossip.config import Config, GossipConfig
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import Config
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.reference import Reference

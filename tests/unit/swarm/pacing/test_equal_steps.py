@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.pacing.collectives import CollectiveHistory, RoundCounts
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX, Answer, GroupmateWatch, Question

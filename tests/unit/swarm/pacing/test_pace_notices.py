@@ -2,7 +2,7 @@
 
 import pytest
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.pace_notices import PaceNotices, describe_pace

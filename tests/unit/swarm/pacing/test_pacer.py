@@ -4,7 +4,8 @@ import math
 
 import pytest
 
-from ray_gossip.config import GossipConfig, parse
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.mixing.worth import Worth

@@ -2,7 +2,8 @@
 
 import pytest
 
-from ray_gossip.config import GossipConfig, parse
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.link.shared_memory import busy_after_s

@@ -1,7 +1,7 @@
 """Starts swarms on the light host, which runs only the state machines of the protocol."""
 
 from benchmarks.support.light_swarm import Links, Simulation
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.events.causes import Code, cause_codes
 
 

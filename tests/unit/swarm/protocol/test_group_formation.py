@@ -2,7 +2,7 @@
 
 import pytest
 
-from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.protocol.group_formation import GroupFormation, Lateness, short_id
 from ray_gossip.swarm.protocol.messages import Proposal, Stage

@@ -13,7 +13,6 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluating, Notice, PeerDone
 from ray_gossip.migrations.runs import upgrade_summary
-from ray_gossip.telemetry import RunWarning, SwarmState
 from ray_gossip.telemetry.outputs.console import LiveView, PlainView, open_progress_view, peer_table
 from ray_gossip.telemetry.outputs.status_text import (
     format_duration,
@@ -21,6 +20,7 @@ from ray_gossip.telemetry.outputs.status_text import (
     format_time_left,
     print_summary,
 )
+from ray_gossip.telemetry.state.swarm_state import RunWarning, SwarmState
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,
     Clock,

@@ -7,9 +7,10 @@ import torch
 from PIL import Image
 from sklearn.metrics import confusion_matrix
 
-from ray_gossip import config, data, models
+from ray_gossip import data, models
 from ray_gossip.builtin.batch_preview import preview_batch
 from ray_gossip.builtin.trainer import Trainer
+from ray_gossip.config.schema import parse
 from ray_gossip.events.records import Confusion, from_json, to_json
 from ray_gossip.telemetry.outputs.data_pictures import draw_pictures, plot_worst_classes
 from tests.image_folders import COLOURS, write_folder
@@ -18,7 +19,7 @@ from tests.unit.trainers import CPU, DIGITS, make_trainer
 
 def test_colours_of_a_mixed_batch_are_those_of_its_labels(tmp_path):
     keys = {"name": "folder", "root": write_folder(tmp_path), "image_size": 16, "batch_size": 20, "mixup": 2.0}
-    settings = config.parse({"data": keys})
+    settings = parse({"data": keys})
     dataset, previews = data.load(settings.data), []
     model = models.build(settings.model, **dataset.shapes, seed=0)
     trainer = Trainer(settings, model=model, dataset=dataset, shard=torch.arange(dataset.num_train), device=CPU)

@@ -12,11 +12,12 @@ import psutil
 import pytest
 
 from ray_gossip import cli
-from ray_gossip.config import load
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.config.loading import load
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.trackers.mlflow import MlflowTracker
 from ray_gossip.telemetry.outputs.trackers.tracker import Entry, check_trackers
 from ray_gossip.telemetry.outputs.trackers.uploads import has_unsent_points
+from ray_gossip.telemetry.run_log import RunLog
 from ray_gossip.tuning.delivery import update_trackers
 from tests.job.waiting import wait_for
 from tests.outages import WandbBackend, forward_to, serve_flaky

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from ray_gossip.events.records import PeerDone, RunResumed, SampleCounts, Saved
-from ray_gossip.telemetry import SwarmState
 from ray_gossip.telemetry.state.summary import summarize
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from tests.unit.telemetry_records import a_swarm, fold, progress, started
 
 

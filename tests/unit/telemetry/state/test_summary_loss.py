@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from ray_gossip.events.records import SampleCounts
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.status_text import print_summary
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.telemetry_records import a_config, a_swarm, evaluation, finished, fold, lost, progress, started
 
 

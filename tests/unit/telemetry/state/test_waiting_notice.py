@@ -1,7 +1,7 @@
 """What a run says that it waits for."""
 
 from ray_gossip.events.records import Notice
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 from tests.unit.telemetry_records import started
 
 

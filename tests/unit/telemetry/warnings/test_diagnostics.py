@@ -13,13 +13,16 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from ray_gossip import cli
-from ray_gossip.config import Config, GossipConfig, parse
+from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.config.schema import Config, parse
 from ray_gossip.events import causes
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import Notice, PeerDone, PeerLeft, RoundReport, RunResumed
-from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.console import LiveView, PlainView
 from ray_gossip.telemetry.outputs.status_text import print_summary
+from ray_gossip.telemetry.run_log import RunLog
+from ray_gossip.telemetry.state.swarm_state import SwarmRound, SwarmState
 from ray_gossip.telemetry.state.symptom_tally import SymptomTally
 from ray_gossip.telemetry.warnings import diagnostics
 from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds, advice_for_final_round, fewer_bytes_advice

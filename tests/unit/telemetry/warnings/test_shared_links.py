@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from ray_gossip.config import load
+from ray_gossip.config.loading import load
 from ray_gossip.events.records import Notice
-from ray_gossip.telemetry import Observer
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.warnings.shared_links import peer_per_node_advice
 from tests.unit.telemetry_records import report, started
 

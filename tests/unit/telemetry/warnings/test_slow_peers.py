@@ -8,9 +8,10 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.cli.status import show_status_as_json
-from ray_gossip.config import parse
+from ray_gossip.config.schema import parse
 from ray_gossip.events.records import PeerStarted, Reported, SampleCounts
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.telemetry_records import accumulated, curve, events, lost, progress, report, started
 
 CONFIG = parse({"train": {"steps": 1000}})
