@@ -102,6 +102,7 @@ USES = [
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
     Use("ray.train", "_internal _TrainingResult _latest_checkpoint_result", "job/test_population.py"),
     Use("TuneController", "_actor_force_cleanup_timeout", "job/test_stopping.py"),
+    Use("TuneController, as a key of stored states", "_stopper", "unit/tuning/test_stored_state.py"),
     Use("TuneController", "_actor_manager _resetting_trials _trial_task_failure", "job/test_sweep_failures.py"),
     Use("ray.data", "_IterableFromIterator", "job/test_streams.py"),
     # wandb 0.32
