@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+import time
 from collections.abc import Iterator
 
 import numpy as np
@@ -90,13 +91,18 @@ def test_real_rounds_match_simulation_preserve_mean_and_never_increase_spread(sw
         assert squared_spread(sketches) == pytest.approx(spread, rel=0.5, abs=1e-6)
 
 
+def step_and_average(peer: GossipPeer) -> RoundReport:
+    time.sleep(0.25)  # beside a step that takes no time, two bits would pay
+    return peer.run_round()
+
+
 @pytest.mark.parametrize("schedule", ["ring", pytest.param("local", marks=pytest.mark.slow)])
 def test_ring_and_local_groups_send_four_bits_by_default(schedule: str) -> None:
     size = 2**16
     words = [f"gossip.schedule={schedule}", "gossip.group_size=2", "gossip.cross_every=2", "gossip.matchmaking_s=30"]
     with start_swarm(config.load(overrides=["swarm.num_peers=4", "gossip.delay=0", *words]), size) as peers:
         peers.call_with_per_peer_argument(GossipPeer.set_values, [torch.full((size,), 1.0 + each) for each in range(4)])
-        reports = [report for _ in range(16) for report in peers.call_all(GossipPeer.run_round)]
+        reports = [report for _ in range(20) for report in peers.call_all(step_and_average)]
         values = torch.stack(peers.call_all(GossipPeer.get_values))
 
     assert {report.outcome for report in reports} == {"averaged"}

@@ -283,7 +283,7 @@ def test_plan_lets_steps_wait_where_running_peers_would(megabits, has_adam, is_w
     [
         (["--bandwidth", "1000"], ["DDP would serve you better"]),
         (["--bandwidth", "7", "gossip.low_rank=false"], ["a round has time for 2 bits for each of 25% of the"]),
-        (["--bandwidth", "7", "gossip.schedule=random"], ["groups that change in every round"]),
+        (["--bandwidth", "7", "gossip.schedule=random"], ["groups that change", "all parameters are averaged"]),
         (["--parameters", "7e9", "--step-ms", "9e5", "swarm.gpus_per_peer=8"], ["a model of this size"]),
     ],
 )
