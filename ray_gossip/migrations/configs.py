@@ -213,6 +213,13 @@ def _settings_before_format_10(stored: Settings, file: ConfigFile) -> Settings:
     if stored.get("gossip.min_group_size") == 2 and not _is_format_9(stored, file):
         settings["gossip.min_group_size"] = None
 
+    # Format 10: robust means send float32.
+    if stored.get("gossip.robust", "none") != "none" and str(stored.get("gossip.compression")).endswith("bit"):
+        settings["gossip.compression"] = "none"
+        _say_once(
+            f"gossip.compression={stored['gossip.compression']} no longer works with robust: using gossip.compression=none"
+        )
+
     # Format 10: the encoding of a text is no longer guessed.
     args = stored.get("data.args")
     is_text = stored.get("data.name") == "text" or stored.get("data.factory") == "gpt:load_text"

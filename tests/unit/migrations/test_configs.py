@@ -106,6 +106,7 @@ def test_removed_keys_at_their_defaults_are_dropped_silently(tmp_path, capsys):
         (["gossip.schedule=ring"], {"gossip.compression": "int8"}, ["gossip.compression=8bit"]),
         (["gossip.schedule=hivemind"], {"gossip.compression": "int8"}, ["gossip.compression=none"]),
         (["gossip.robust=clip"], {"gossip.compression": "int8"}, ["gossip.compression=none"]),
+        (["gossip.robust=clip"], {"gossip.compression": "4bit"}, ["gossip.compression=none"]),
         (["data.shards=dirichlet"], {"data.dirichlet_balance": False}, []),
     ],
 )

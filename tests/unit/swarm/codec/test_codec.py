@@ -7,13 +7,13 @@ import pytest
 import torch
 
 from ray_gossip.config.gossip import GossipConfig
+from ray_gossip.migrations.checkpoints import upgrade_averaging_state
 from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
-from ray_gossip.swarm.joining.averaging_state import split_stored_vector
 from tests.unit.swarm.codec.local_swarm import LocalPeer, LocalSwarm
 
 pytestmark = pytest.mark.usefixtures("mixed_arithmetic")
@@ -252,7 +252,9 @@ def test_stored_averaging_state_is_flag_anchor_velocity_and_reference(flag, arra
     """What it lacks starts from the weights, which are 9. No group has a use for its reference."""
     gossip = GossipConfig(compression="8bit", outer="nesterov")
     saved = torch.tensor([flag, *np.repeat(arrays, 100)], dtype=torch.float32)
-    peer = LocalPeer(gossip, torch.full((100,), 9.0), num_peers=2, saved=split_stored_vector(saved, num_parameters=100))
+    peer = LocalPeer(
+        gossip, torch.full((100,), 9.0), num_peers=2, saved=upgrade_averaging_state(saved, num_parameters=100)
+    )
     found = {name: concatenate_on_cpu(each).tolist() for name, each in peer.codec.averaging_state().items()}
     assert found == {name: [value] * 100 for name, value in zip(("anchor", "velocity"), expected, strict=True)}
 
