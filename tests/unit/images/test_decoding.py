@@ -136,6 +136,23 @@ def test_flawed_metadata_costs_no_image(read):
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
+def test_photo_is_turned_although_another_tag_has_the_wrong_type(read, kind):
+    exif = Image.Exif()
+    exif.update({0x0112: 6, 0x010F: "a maker"})
+    flawed = exif.tobytes().replace(b"\x01\x0f", b"\x01\x1a")  # the maker's text becomes the resolution
+    assert np.array_equal(read(encode(kind, exif=flawed)), np.rot90(read(encode(kind)), -1))
+
+
+def test_converting_leaves_the_callers_image_as_it_is():
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    image = Image.open(io.BytesIO(encode("JPEG", exif=exif)))
+    assert convert_image(image, (3, 16, 16)).size == (16, 24)
+    assert image.size == (24, 16)
+    assert image.getexif()[0x0112] == 6
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
 def test_randomly_damaged_exif_costs_no_image(read, kind):
     exif, draw, total = Image.Exif(), random.Random(0), read(encode(kind)).sum()
     exif.update({0x0112: 6, 0x010F: "a maker", 0x011A: 72.0, 0x0128: 2})
