@@ -14,14 +14,10 @@ from statistics import median
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from PIL import Image
 from torch import Tensor
 
-from ray_gossip.config import DataConfig
-from ray_gossip.config.data import FOLDER_IMAGE_SIZE
-from ray_gossip.errors import DataError
+from ray_gossip.config.data import FOLDER_IMAGE_SIZE, DataConfig
 from ray_gossip.events.notifier import Notifier
-from ray_gossip.images.decoding import decode
 from ray_gossip.images.disk_cache import cache_folder, used_bytes
 from ray_gossip.images.pool import Request, WorkerPool
 from ray_gossip.images.transforms import Augmentation, Framing
@@ -29,7 +25,8 @@ from ray_gossip.images.worker import Caches, Planes, Report, Source
 from ray_gossip.system.usage import count_cores
 from ray_gossip.text import format_count
 
-_MIN_WORKERS, _MAX_WORKERS = 8, 64  # by default; a peer may use idle cores that it has not reserved
+_MIN_WORKERS = 8  # by default; a peer may use idle cores that it has not reserved
+_MAX_WORKERS = 64  # by default
 _IMAGES_PER_WORKER = 16  # in a batch of `read_all`
 _IMAGE_S = 30.0  # for `read_all` to fetch and decode a huge image from a cold file server
 _FIRST_PROGRESS_S = 30.0  # each later line about the cache waits twice as long
@@ -77,9 +74,13 @@ class Images(ABC):
 
     def read_for_evaluation(self, numbers: Tensor) -> tuple[Tensor, list[int]]:
         """Returns the readable images, [num_images, *shape] uint8, and their positions among `numbers`."""
-        pixels, unreadable = self.collect(self.submit(numbers.tolist(), [0] * len(numbers), Augmentation()))
+        request = self.submit(numbers.tolist(), [0] * len(numbers), Augmentation())
+        pixels, unreadable = self.collect(request)
+
         readable = [row for row in range(len(numbers)) if row not in unreadable]
-        return (pixels[readable] if unreadable else pixels).permute(0, 3, 1, 2), readable
+        if unreadable:
+            pixels = pixels[readable]
+        return pixels.permute(0, 3, 1, 2), readable
 
     @cached_property
     def _pool(self) -> WorkerPool:
@@ -100,7 +101,8 @@ class TensorImages(Images):
         self._test = test.numpy()
 
     def _source(self, number: int) -> Source:
-        planes = self._train[number] if number < len(self._train) else self._test[number - len(self._train)]
+        num_train = len(self._train)
+        planes = self._train[number] if number < num_train else self._test[number - num_train]
         _, height, width = planes.shape
         return Planes((width, height), [plane.tobytes() for plane in planes])
 
@@ -114,9 +116,11 @@ class FileList:
 
     def add(self, folder: Path, names: Sequence[str]) -> range:
         """Appends files of a folder, and returns their numbers."""
-        self._folders.append((folder, "".join(names), np.cumsum([0, *map(len, names)])))
-        self._starts.append(len(self) + len(names))
-        return range(*self._starts[-2:])
+        start = len(self)
+        offsets = np.cumsum([0, *map(len, names)])
+        self._folders.append((folder, "".join(names), offsets))
+        self._starts.append(start + len(names))
+        return range(start, len(self))
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -161,20 +165,10 @@ class FileImages(Images):
                 self._report_progress()
         return batch
 
-    def read(self, number: int) -> Image.Image | None:
-        """Decodes one image in this process, without cropping it. Returns None if it cannot be read."""
-        path = self._source(number)
-        try:
-            decoded = decode(path, self.shape)
-        except DataError as error:
-            self._add_notices(Report(unreadable={0: str(error)}))
-            return None
-        self._add_notices(Report(stretched=path if decoded.is_stretched else None))
-        return decoded.image
-
     def read_all(self, numbers: Tensor, augmentation: Augmentation, on_progress: Callable[[int, int], None]) -> int:
         """Reads each of these images, which fills the node's cache. Returns how many are readable."""
-        num_done = num_unreadable = 0
+        num_done = 0
+        num_unreadable = 0
         for part in torch.split(numbers, _IMAGES_PER_WORKER * self.num_workers):
             request = self.submit(part.tolist(), [0] * len(part), augmentation)
             self._pool.wait(request, within_s=_IMAGES_PER_WORKER * _IMAGE_S)

@@ -86,7 +86,7 @@ def test_stray_files_are_counted_and_any_name_is_read(tmp_path):
     (red / "again").symlink_to(red)
     dataset = load(tmp_path)
     assert (dataset.num_classes, len(dataset.images.files)) == (3, 35)
-    assert all(dataset.images.read(number) is not None for number in range(35))
+    assert dataset.images.read_for_evaluation(torch.arange(35))[1] == list(range(35))
     assert dataset.notices[0].endswith("docs")
     assert "1 file of no known image format" in dataset.notices[1]
 
