@@ -1,9 +1,10 @@
 """What it costs to feed a GPU with images, beside torchvision's ImageFolder with a DataLoader.
 
-    python benchmarks/image_pipeline.py [jpegs photos device files]
+    python benchmarks/image_pipeline.py [jpegs small photos device files]
     python benchmarks/image_pipeline.py --fine-tune FOLDER
 
 jpegs    500 x 375, at 224 pixels
+small    32 x 32, at 32 pixels, with RandAugment, beside transforms.v2
 photos   12 megapixels, at 224 pixels
 device   a batch of tiny_imagenet.yaml, on the stand-in for CUDA
 files    the first batch and the memory, with 200,000 small files
@@ -26,6 +27,7 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
@@ -40,11 +42,12 @@ from support.report import conclude, make_parser, print_table
 from torch.utils.data import DataLoader, RandomSampler
 from torchvision import transforms
 from torchvision.datasets import ImageFolder
+from torchvision.transforms import v2
 
 from ray_gossip import config, data, models
 from ray_gossip.builtin.optimizer import lr_schedule
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.config import DataConfig
+from ray_gossip.config.data import DataConfig
 
 CPU = torch.device("cpu")
 NUM_WORKERS = 2
@@ -76,11 +79,13 @@ def own_batches(keys: DataConfig) -> Iterator[Any]:
     )
 
 
-def torchvision_batches(keys: DataConfig) -> Iterator[Any]:
-    crop = transforms.RandomResizedCrop(keys.image_size, scale=(keys.min_crop_area, 1))
-    dataset = ImageFolder(
-        keys.root, transforms.Compose([crop, transforms.RandomHorizontalFlip(), transforms.PILToTensor()])
-    )
+def torchvision_batches(keys: DataConfig, *, library: ModuleType = transforms) -> Iterator[Any]:
+    steps = [library.RandomResizedCrop(keys.image_size, scale=(keys.min_crop_area, 1)), library.RandomHorizontalFlip()]
+    if keys.auto_augment == "rand":
+        steps.append(library.RandAugment())
+    steps.append(library.PILToTensor())
+
+    dataset = ImageFolder(keys.root, library.Compose(steps))
     endless = RandomSampler(dataset, num_samples=10**9)
     return iter(DataLoader(dataset, keys.batch_size, sampler=endless, num_workers=NUM_WORKERS))
 
@@ -147,6 +152,13 @@ def jpegs(folder: Path) -> Result:
     return figures, {"as fast as torchvision": figures["ratio"] >= 1, "at most 0.1 ms in the GIL": is_free}
 
 
+def small(folder: Path) -> Result:
+    write_images(folder / "images", (32, 32), num_classes=2, per_class=500)
+    keys = settings(folder, image_size=32, batch_size=32, auto_augment="rand")
+    figures = compare(own_batches(keys), torchvision_batches(keys, library=v2), 60, 60)
+    return figures, {"twice as fast as torchvision": figures["ratio"] >= 2}
+
+
 def photos(folder: Path) -> Result:
     write_images(folder / "images", (4032, 3024), num_classes=2, per_class=24)
     keys = settings(folder, image_size=224, batch_size=4)
@@ -209,7 +221,7 @@ def fine_tune(root: Path, overrides: list[str], *, seed: int, has_cache: bool) -
 
 
 def main() -> int:
-    cases = {each.__name__: each for each in (jpegs, photos, device, files)}
+    cases = {each.__name__: each for each in (jpegs, small, photos, device, files)}
     parser = make_parser(__doc__)
     parser.add_argument("cases", nargs="*", default=[*cases])
     parser.add_argument("--fine-tune", nargs="+", metavar=("FOLDER", "KEY=VALUE"), help="with and without the cache")

@@ -1,7 +1,13 @@
 """Spreads batches of images over worker processes.
 
-A DataLoader cannot do this job. It would fork the training process, which is unsafe in Ray, or import torch in each
-worker. It also cannot take back the batches that it has read ahead when the swarm shares its work anew.
+A DataLoader cannot do this job, with any start method:
+
+- `fork` would copy the training process, which has threads, Ray and perhaps CUDA.
+- `spawn` and `forkserver` run the user's main script again in each worker. The worker also imports torch, which takes
+  seconds and hundreds of megabytes, where ours takes 0.2 s and 15 MB.
+- With `forkserver`, the workers outlive a killed peer, because they watch the server, which waits for them.
+
+It also cannot take back the batches that it has read ahead when the swarm shares its work anew.
 """
 
 from __future__ import annotations
@@ -61,7 +67,9 @@ class WorkerPool:
         """Starts to prepare a batch. `source` returns the image that has a number."""
         request = self._allocate(numbers)
         tasks = [Task(request.offset, augmentation, []) for _ in self._workers]
-        loads = [sum(len(task.images) for _, task in worker.pending) for worker in self._workers]
+
+        # An image goes to the worker that has it in memory, or else to the one with the least to do.
+        loads = [worker.num_pending_images for worker in self._workers]
         for row, (number, seed) in enumerate(zip(numbers, seeds, strict=True)):
             keeper = self._keepers[number]
             index = keeper - 1 if keeper else loads.index(min(loads))
@@ -92,7 +100,9 @@ class WorkerPool:
     def collect(self, request: Request, pixels: Any) -> None:
         """Waits for a request, and copies its batch into a contiguous array, without the GIL."""
         self.wait(request)
-        target, position = memoryview(pixels.reshape(-1)), 0
+
+        target = memoryview(pixels.reshape(-1))
+        position = 0
         while position < len(target):  # one call reads at most 2 GB
             position += os.preadv(self._memory, [target[position:]], request.offset + position)
 
@@ -117,6 +127,10 @@ class _Worker:
         self._memory = memory
         self._stop: Callable[[], int | None] | None = None
 
+    @property
+    def num_pending_images(self) -> int:
+        return sum(len(task.images) for _, task in self.pending)
+
     def submit(self, request: Request, task: Task) -> None:
         self.pending.append((request, task))
         if self._stop is None:
@@ -136,9 +150,11 @@ class _Worker:
                 )
             try:
                 report = self._connection.recv()
-                return self.pending.popleft()[0], report
             except (EOFError, OSError):
                 exit_code = self._end()
+            else:
+                request, _ = self.pending.popleft()
+                return request, report
 
         raise DataError(
             f"a process that reads images keeps ending with code {exit_code}: lower data.workers and data.cache_mb if "

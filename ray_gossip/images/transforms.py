@@ -1,6 +1,8 @@
 """Resizes and augments one image, as torchvision does for images of Pillow.
 
-Its classes take no generator, and importing them would cost each worker seconds and hundreds of megabytes.
+The classes of `transforms.v2` would prepare fewer than half as many small images a second
+(`benchmarks/image_pipeline.py small`). They take no generator, and importing them would cost each worker seconds and
+hundreds of megabytes. `tests/unit/data/test_host_augment.py` compares our crops and pixels with torchvision's.
 """
 
 from __future__ import annotations
@@ -21,10 +23,22 @@ _MAX_MAGNITUDE = 30
 _RAND_AUGMENT_OPERATIONS = 2  # with the next, the defaults of torchvision
 _RAND_AUGMENT_MAGNITUDE = 9
 OPERATIONS = (
-    *("Identity", "ShearX", "ShearY", "TranslateX", "TranslateY", "Rotate", "Brightness", "Color", "Contrast"),
-    *("Sharpness", "Posterize", "Solarize", "AutoContrast", "Equalize"),
+    "Identity",
+    "ShearX",
+    "ShearY",
+    "TranslateX",
+    "TranslateY",
+    "Rotate",
+    "Brightness",
+    "Color",
+    "Contrast",
+    "Sharpness",
+    "Posterize",
+    "Solarize",
+    "AutoContrast",
+    "Equalize",
 )
-_SIGNED_OPERATIONS = OPERATIONS[1:10]
+_UNSIGNED_OPERATIONS = ("Identity", "Posterize", "Solarize", "AutoContrast", "Equalize")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,7 +87,8 @@ class Framing:
             return image.resize((width, height), _BILINEAR)
 
         # ImageOps.pad fails if the shorter side rounds to zero.
-        inner = image.resize(scale_size(image.size, min(width / image.width, height / image.height)), _BILINEAR)
+        factor = min(width / image.width, height / image.height)
+        inner = image.resize(scale_size(image.size, factor), _BILINEAR)
         padded = Image.new(image.mode, (width, height))
         padded.paste(inner, ((width - inner.width) // 2, (height - inner.height) // 2))
         return padded
@@ -87,26 +102,35 @@ def augment(image: Image.Image, settings: Augmentation, size: tuple[int, int], s
     """Augments a result of `Framing.prepare_for_crops`, or of `Framing.frame` if there is no resized crop."""
     generator = random.Random(seed)
     if settings.min_crop_area is not None:
-        image = image.resize(size, _BILINEAR, draw_crop(image.size, settings.min_crop_area, generator))
+        box = draw_crop(image.size, settings.min_crop_area, generator)
+        image = image.resize(size, _BILINEAR, box)
     if settings.padding:
-        left, top = (generator.randint(-settings.padding, settings.padding) for _ in range(2))
+        left = generator.randint(-settings.padding, settings.padding)
+        top = generator.randint(-settings.padding, settings.padding)
         image = image.crop((left, top, left + image.width, top + image.height))
     if settings.flip and generator.random() < 0.5:
         image = image.transpose(Image.Transpose.FLIP_LEFT_RIGHT)
-    return image if settings.auto_augment == "none" else auto_augment(image, settings.auto_augment, generator)
+    if settings.auto_augment != "none":
+        image = auto_augment(image, settings.auto_augment, generator)
+    return image
 
 
 def draw_crop(size: tuple[int, int], min_area: float, generator: random.Random) -> tuple[int, int, int, int]:
     """Draws a box as RandomResizedCrop does."""
+    image_width, image_height = size
     for _ in range(CROP_ATTEMPTS):
-        area = math.prod(size) * generator.uniform(min_area, 1)
+        area = image_width * image_height * generator.uniform(min_area, 1)
         ratio = MAX_CROP_RATIO ** generator.uniform(-1, 1)
-        width, height = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
-        if 0 < width <= size[0] and 0 < height <= size[1]:
+        width = round(math.sqrt(area * ratio))
+        height = round(math.sqrt(area / ratio))
+        if 0 < width <= image_width and 0 < height <= image_height:
             break
     else:  # an image that is too long for that area; torchvision would always take its centre
-        width, height = min(size[0], round(size[1] * MAX_CROP_RATIO)), min(size[1], round(size[0] * MAX_CROP_RATIO))
-    left, top = generator.randint(0, size[0] - width), generator.randint(0, size[1] - height)
+        width = min(image_width, round(image_height * MAX_CROP_RATIO))
+        height = min(image_height, round(image_width * MAX_CROP_RATIO))
+
+    left = generator.randint(0, image_width - width)
+    top = generator.randint(0, image_height - height)
     return left, top, left + width, top + height
 
 
@@ -116,7 +140,7 @@ def auto_augment(image: Image.Image, policy: str, generator: random.Random) -> I
     for _ in range(1 if is_wide else _RAND_AUGMENT_OPERATIONS):
         name = generator.choice(OPERATIONS)
         magnitude = generator.randint(0, _MAX_MAGNITUDE) if is_wide else _RAND_AUGMENT_MAGNITUDE
-        sign = generator.choice((-1, 1)) if name in _SIGNED_OPERATIONS else 1
+        sign = 1 if name in _UNSIGNED_OPERATIONS else generator.choice((-1, 1))
         image = apply_operation(image, name, sign * magnitude / _MAX_MAGNITUDE, is_wide=is_wide)
     return image
 
@@ -124,13 +148,15 @@ def auto_augment(image: Image.Image, policy: str, generator: random.Random) -> I
 def apply_operation(image: Image.Image, name: str, strength: float, *, is_wide: bool) -> Image.Image:
     """Applies one of `OPERATIONS`, at a strength in -1..1 of the range of TrivialAugmentWide or of RandAugment."""
     shear = strength * (0.99 if is_wide else 0.3)
-    shift_x, shift_y = (int(strength * (32 if is_wide else 150 / 331 * side)) for side in image.size)
+    shift_x = int(strength * (32 if is_wide else 150 / 331 * image.width))
+    shift_y = int(strength * (32 if is_wide else 150 / 331 * image.height))
     matrices = {
         "ShearX": (1, shear, 0, 0, 1, 0),
         "ShearY": (1, 0, 0, shear, 1, 0),
         "TranslateX": (1, 0, -shift_x, 0, 1, 0),
         "TranslateY": (1, 0, 0, 0, 1, -shift_y),
     }
+
     match name:
         case "ShearX" | "ShearY" | "TranslateX" | "TranslateY":
             image = image.transform(image.size, Image.Transform.AFFINE, matrices[name])
