@@ -216,9 +216,8 @@ def _settings_before_format_10(stored: Settings, file: ConfigFile) -> Settings:
     # Format 10: robust means send float32.
     if stored.get("gossip.robust", "none") != "none" and str(stored.get("gossip.compression")).endswith("bit"):
         settings["gossip.compression"] = "none"
-        _say_once(
-            f"gossip.compression={stored['gossip.compression']} no longer works with robust: using gossip.compression=none"
-        )
+        setting = f"gossip.compression={stored['gossip.compression']}"
+        _say_once(f"{setting} no longer works with gossip.robust: using gossip.compression=none")
 
     # Format 10: the encoding of a text is no longer guessed.
     args = stored.get("data.args")

@@ -15,7 +15,8 @@ from ray_gossip.errors import ConfigError, UserError
 
 
 def test_importing_package_loads_no_heavy_dependencies():
-    program = "import sys, ray_gossip, ray_gossip.config.loading; print({'torch', 'ray', 'hivemind', 'numpy'} & set(sys.modules))"
+    imports = "import sys, ray_gossip.config.loading"
+    program = f"{imports}; print({{'torch', 'ray', 'hivemind', 'numpy'}} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60.0)
     assert done.stdout == "set()\n"
 
