@@ -29,7 +29,7 @@ def check_format(stored: Mapping[str, Any], *, called: str) -> None:
     """Raises FormatError unless this version can read the format."""
     number = stored.get("format", FORMAT)
     if type(number) is not int:
-        raise FormatError(f"the format of {called} is no number: restore that key, or leave it out")
+        raise FormatError(f"the format of {called} must be a whole number without quotes, such as {FORMAT}")
     if number > FORMAT:
         raise FormatError(
             f"{called} has format {number}, but this version reads formats up to {FORMAT}: upgrade ray-gossip"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import sys
 from collections.abc import Collection, Iterable, Mapping
@@ -31,6 +32,7 @@ _REMOVED_KEYS = {  # with their last defaults
     "data.dirichlet_balance": True,
 }
 _REMOVED_VALUES = [("gossip.equal_steps", "if_auto"), ("gossip.compression", "int8"), ("gossip.compression", "fp16")]
+_VARIED = object()  # in place of the values of a sweep's key
 _BEGINNING_BYTES = 4_000_000  # holds a summary, and the notices of a run's start
 _REMOVED_NOTICE_CODES = ("saved_password", "no_checkpoints")
 _FUNCTIONS_OF_GPT_FILE = {"gpt:GPT": "ray_gossip.models.gpt:GPT", "gpt:load_text": "ray_gossip.data.text:load_text"}
@@ -73,7 +75,7 @@ def upgrade_config(tree: Mapping[str, Any], file: ConfigFile) -> dict[str, Any]:
 
     stored = _settings_of(tree)
     settings = dict(stored)
-    if "format" not in tree and is_stored_config(tree):
+    if tree.get("format", 0) < 10 and _lists_all_keys(stored):
         settings |= _settings_before_format_10(stored, file)
     silenced = silence if isinstance(silence, list) else ()
     settings = replace_removed_settings(settings, varied=_varied_keys(tree), silence=silenced)
@@ -90,7 +92,12 @@ def upgrade_config(tree: Mapping[str, Any], file: ConfigFile) -> dict[str, Any]:
 
 def is_stored_config(tree: Mapping[str, Any]) -> bool:
     """Returns whether a run or a sweep has written these nested dicts, and not a user."""
-    return "format" in tree or _settings_of(tree).keys() >= {*_KEYS_OF_ALL_FORMATS}
+    return "format" in tree or _lists_all_keys(_settings_of(tree))
+
+
+def _lists_all_keys(settings: Settings) -> bool:
+    """A user may have deleted some lines or sections of a stored config."""
+    return len(settings.keys() & {*_KEYS_OF_ALL_FORMATS}) >= len(_KEYS_OF_ALL_FORMATS) - 3
 
 
 def replace_removed_settings(
@@ -106,11 +113,13 @@ def replace_removed_settings(
         beside: the other settings of the run, if `settings` are only a point of a sweep.
         varied: the keys to which a sweep gives other values. A replacement must suit all of them.
     """
-    others = {**(beside or {}), **settings} | dict.fromkeys(varied, "any")
+    others = {**(beside or {}), **settings} | dict.fromkeys(varied, _VARIED)
     replaced = dict(settings)
     for key, value in settings.items():
         if key not in _REMOVED_KEYS and (key, value) not in _REMOVED_VALUES:
             continue
+        if key in _REMOVED_KEYS and type(value) is not type(_REMOVED_KEYS[key]):
+            continue  # it never was valid, so the schema refuses it
         del replaced[key]
         is_default = key in _REMOVED_KEYS and value == _REMOVED_KEYS[key]
         nearest = None if is_default else _nearest_settings(key, others)
@@ -124,7 +133,7 @@ def replace_removed_settings(
 def _nearest_settings(key: str, settings: Settings) -> Settings | None:
     """Returns what replaces a removed setting, or None if it had no effect."""
     match key:
-        case "gossip.overlap":
+        case "gossip.overlap" if settings.get("gossip.delay") in (None, 0, _VARIED):
             return {"gossip.delay": 0}
         case "gossip.equal_steps":
             return {key: _equal_steps_if_auto(settings)}
@@ -142,7 +151,8 @@ def _nearest_settings(key: str, settings: Settings) -> Settings | None:
 
 def _lacks_training_folder(root: Any) -> bool:
     """Returns False also if this machine lacks the data."""
-    folders = [each.name for each in Path(str(root)).expanduser().glob("*") if each.is_dir()]
+    path = Path(os.path.expanduser(str(root)))  # noqa: PTH111  # the schema reports an unknown home
+    folders = [each.name for each in path.glob("*") if each.is_dir()]
     return bool(folders) and not any({"train", "training"} & {*re.findall("[a-z]+", each.lower())} for each in folders)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import codecs
 import glob
+import json
 import os
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -90,7 +92,7 @@ def _read_file(file: Path, encoding: str | None) -> str:
     """Returns the text of a file, with line feeds."""
     name = str(encoding or "UTF-8")
     problem = f"{file} is not plain text in {name}"
-    fix = "save it as UTF-8, name its encoding in data.args.encoding, such as cp1252 or utf-16, or leave it out"
+    fix = "save it as UTF-8, name its encoding in data.args.encoding (such as cp1252 or utf-16-le), or leave it out"
     try:
         text = file.read_text(encoding=name)
     except OSError as error:
@@ -103,15 +105,24 @@ def _read_file(file: Path, encoding: str | None) -> str:
     # These would be misread without an error: UTF-16 is often valid UTF-8, and UTF-8 is valid in most code pages.
     if "\0" in text:
         raise DataError(f"{problem} (it has zero bytes): {fix}")
-    if encoding and _is_other_text_in_utf_8(file, text):
-        raise DataError(f"{file} is UTF-8, but data.args.encoding={name}: save all files in one encoding")
+    if encoding and (other := _find_contradicting_unicode(file, text)):
+        raise DataError(f"{file} is {other}, but data.args.encoding={name}: save all files in one encoding")
     return text.replace("\ufeff", "")  # files that were joined have several byte order marks
 
 
-def _is_other_text_in_utf_8(file: Path, text: str) -> bool:
-    try:
-        other = file.read_text(encoding="utf-8")
-    except UnicodeError:
-        return False
-    is_plain = "\0" not in other and "\x1b" not in other  # ISO 2022 is ASCII with escapes
-    return is_plain and other.lstrip("\ufeff") != text.lstrip("\ufeff")
+def _find_contradicting_unicode(file: Path, text: str) -> str:
+    """Returns the form of Unicode in which a file clearly is, if `text` is another reading of it."""
+    stored = file.read_bytes()
+    for mark, name in (codecs.BOM_UTF8, "UTF-8"), (codecs.BOM_UTF16_LE, "UTF-16"), (codecs.BOM_UTF16_BE, "UTF-16"):
+        if stored.startswith(mark):
+            beginning = stored[:100].decode(json.detect_encoding(stored), errors="ignore")[:1]
+            return "" if text.lstrip("\ufeff")[:1] == beginning.replace("\r", "\n") else name
+
+    other = file.read_text(encoding="utf-8", errors="replace")
+    if other == text or "\0" in other or "\x1b" in other:  # ISO 2022 is ASCII with escapes
+        return ""
+    num_invalid = other.count("\ufffd")
+    num_not_ascii = len(other) - len(other.encode("ascii", errors="ignore"))
+    if not num_invalid:
+        return "UTF-8"
+    return "UTF-8 with some invalid bytes" if 2 * num_invalid < num_not_ascii else ""

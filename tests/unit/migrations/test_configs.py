@@ -8,6 +8,7 @@ import yaml
 from ray_gossip import cli
 from ray_gossip.config.loading import dump, load, to_config
 from ray_gossip.driver.resume import config_for_resume
+from ray_gossip.errors import ConfigError
 from ray_gossip.images.layout import find_class_folders
 from ray_gossip.migrations import FORMAT, configs
 from ray_gossip.system.text_files import read_text
@@ -61,6 +62,26 @@ def test_default_minimum_of_format_8_is_no_quorum(tmp_path, minimum, quorum):
     file = store_as_before(save_run(tmp_path, *QUORUM), "data.holdout", values={"gossip.min_group_size": minimum})
     assert read_run_config(tmp_path).gossip.quorum == quorum
     assert config_for_resume(tmp_path, file)[0].gossip.quorum == quorum
+
+
+@pytest.mark.parametrize("edit", [{"faults": None, "checkpoint": None}, {"format": 7}])
+def test_edited_config_of_an_earlier_format_keeps_its_behaviour(tmp_path, edit):
+    file = store_as_before(save_run(tmp_path), "gossip.low_rank")
+    file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | edit))
+    assert load(file).gossip.low_rank is False
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("gossip: {overlap: 'true'}", "unknown key gossip.overlap"),
+        ("data: {name: folder, find_splits_by: name, root: '~nobody-here/a'}", "no home folder"),
+    ],
+)
+def test_mistake_beside_a_removed_key_gets_its_message(tmp_path, text, message):
+    (tmp_path / "mine.yaml").write_text(text)
+    with pytest.raises(ConfigError, match=message):
+        load(tmp_path / "mine.yaml")
 
 
 def test_file_that_a_user_wrote_gets_todays_defaults(tmp_path):

@@ -103,6 +103,21 @@ def test_utf_8_is_not_misread_in_the_encoding_of_other_files(tmp_path, text, enc
         read(tmp_path, text.encode(), encoding)
 
 
+@pytest.mark.parametrize(
+    ("stored", "encoding", "message"),
+    [
+        (RUSSIAN.encode() + b"\xe9", "latin-1", "is UTF-8 with some invalid bytes"),
+        (f"\ufeff{RUSSIAN}".encode("utf-16-be"), "utf-16-le", "is UTF-16"),
+        (("吾輩は猫" * 100).encode("utf-16"), "latin-1", "is UTF-16"),
+        (b"\xef\xbb\xbf" + TEXT.encode("cp1252"), "cp1252", "is UTF-8"),
+    ],
+    ids=["stray byte", "other order", "wide", "mark"],
+)
+def test_file_that_contradicts_the_named_encoding_is_refused(tmp_path, stored, encoding, message):
+    with pytest.raises(DataError, match=message):
+        read(tmp_path, stored, encoding)
+
+
 @pytest.mark.parametrize("encoding", ["iso2022_jp", "utf-16-le", "utf-32-le"])
 def test_given_encoding_is_used_for_file_without_mark(tmp_path, encoding):
     (file := tmp_path / "input.txt").write_bytes(JAPANESE.encode(encoding))
