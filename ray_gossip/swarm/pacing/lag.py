@@ -270,7 +270,10 @@ class LagTracker:
         if result.is_behind:
             self.time.drop(present=self._view.find_training, winners=result.group if result.num_axes == 1 else ())
             self._taken_share += max(min_share, agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS))
-            if round(self._taken_share, 9) < 1:
+
+            # In a sparse swarm, a group may still lack the best model. With its worth, this peer would begin again.
+            lacks_best = result.num_axes != 1 and worth._replace(max_lag=_MAX_LAG_STEPS).is_outdated_by(self._best)
+            if lacks_best or round(self._taken_share, 9) < 1:
                 return
         elif self.is_taking_mean and min(each.lag_behind(self._best) for each in (worth, self.worth(local_step))) > 0:
             return  # on a grid, it has met other outdated models

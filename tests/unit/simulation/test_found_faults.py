@@ -395,3 +395,15 @@ def test_broken_link_is_found_although_the_third_peer_is_always_being_called():
     settings = {"message": "4bit", "optimizer": "Adam", "speeds": 10, "latency": "far", "slow_mbit_per_s": 4.0}
     scenario = Scenario(events=events, steps_s=(1.189, 0.123, 1.233), **settings)
     assert violations(scenario, seed=204) == []
+
+
+def test_outdated_peer_on_a_ring_does_not_take_the_worth_of_its_outdated_neighbours():
+    events = (
+        Event("long first step", "minority", "any", 7.29, 8.0, victims=(2, 4, 3, 0), with_machine=True),
+        Event("freeze", "one", "last messages", 10.0, 25.0, victims=(0,), with_machine=True),
+        Event("join", "minority", "start", 15.39, 15.0, victims=(3, 2, 0, 6)),
+    )
+    settings = {"groups": "ring", "alpha": 0.5, "minimum": "set", "work": "equal steps", "optimizer": "Adam"}
+    network = {"links": "changing", "latency": "far", "slow_mbit_per_s": 0.25}
+    scenario = Scenario(peers=8, events=events, steps_s=(1.04,) * 8, **settings, **network)
+    assert violations(scenario, seed=1259) == []
