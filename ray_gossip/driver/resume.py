@@ -27,6 +27,7 @@ from ray_gossip.config.loading import (
     load,
     load_onto,
     load_unvalidated_tree,
+    parse_config_text,
     replace_values,
     to_config,
     with_absolute_paths,
@@ -37,7 +38,7 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record, RunResumed
-from ray_gossip.migrations import FormatError
+from ray_gossip.migrations import FormatError, is_earlier_format
 from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import resume_command
 from ray_gossip.system.storage import is_ray_job, is_uri, join_path
@@ -282,7 +283,7 @@ def prepare_starting_point(
         # In a shared place nothing would be overwritten, but the user may have forgotten to resume. Tune has not.
         if source is not None and (shared is None or (trial_path is None and shared.belongs_to_same_run_dir(source))):
             check_no_earlier_checkpoints(source, terms)
-    if resume and (run_dir / "config.yaml").exists() and describe_config_changes(config, run_dir):
+    if resume and (run_dir / "config.yaml").exists() and _replaces_config(config, run_dir):
         start = replace(start, replaces_config=True, changes_for_steps=_changes_for_steps(config, run_dir))
     if shared is None:
         return source, start
@@ -293,6 +294,12 @@ def prepare_starting_point(
             f"new checkpoints go to {place}"
         )
     return place, start
+
+
+def _replaces_config(config: Config, run_dir: Path) -> bool:
+    if describe_config_changes(config, run_dir):
+        return True
+    return is_earlier_format(parse_config_text((run_dir / "config.yaml").read_bytes(), called="config.yaml"))
 
 
 def _changes_for_steps(config: Config, run_dir: Path) -> list[str]:

@@ -25,6 +25,11 @@ class FormatError(ConfigError):
     """A file is of a later version. Unlike a damaged file, it must not be skipped or replaced."""
 
 
+def is_earlier_format(stored: Mapping[str, Any]) -> bool:
+    """Returns whether a migration may have changed a file's values. A resume then keeps the original."""
+    return stored.get("format") != FORMAT
+
+
 def check_format(stored: Mapping[str, Any], *, called: str) -> None:
     """Raises FormatError unless this version can read the format."""
     number = stored.get("format", FORMAT)

@@ -33,6 +33,7 @@ _REMOVED_KEYS = {  # with their last defaults
 }
 _REMOVED_VALUES = [("gossip.equal_steps", "if_auto"), ("gossip.compression", "int8"), ("gossip.compression", "fp16")]
 _VARIED = object()  # in place of the values of a sweep's key
+_KEYS_WITH_EQUAL_SUCCESSOR = ("gossip.overlap", "gossip.equal_steps")  # their replacements train alike
 _BEGINNING_BYTES = 4_000_000  # holds a summary, and the notices of a run's start
 _REMOVED_NOTICE_CODES = ("saved_password", "no_checkpoints")
 _FUNCTIONS_OF_GPT_FILE = {"gpt:GPT": "ray_gossip.models.gpt:GPT", "gpt:load_text": "ray_gossip.data.text:load_text"}
@@ -130,6 +131,12 @@ def replace_removed_settings(
     return replaced
 
 
+def has_no_equal_today(key: str, value: Any) -> bool:
+    """Returns whether a setting was removed, and its replacement trains differently."""
+    is_removed = (key, value) in _REMOVED_VALUES or value != _REMOVED_KEYS.get(key, value)
+    return is_removed and key not in _KEYS_WITH_EQUAL_SUCCESSOR
+
+
 def _nearest_settings(key: str, settings: Settings) -> Settings | None:
     """Returns what replaces a removed setting, or None if it had no effect."""
     match key:
@@ -168,7 +175,9 @@ def _describe_replacement(key: str, value: Any, nearest: Settings) -> str:
         return f"{key}={value if isinstance(value, str) else json.dumps(value)}"
 
     replacement = " ".join(describe(*each) for each in nearest.items())
-    return f"{describe(key, value)} no longer exists: " + (f"using {replacement}" if nearest else "it is left out")
+    return f"{describe(key, value)} no longer exists: " + (
+        f"using {replacement}" if nearest else "it is left out, which may change the results"
+    )
 
 
 @cache  # a command reads a config several times

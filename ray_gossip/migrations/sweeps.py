@@ -11,7 +11,7 @@ import pickletools
 import re
 from typing import Any
 
-from ray_gossip.migrations.configs import Settings, is_stored_config, replace_removed_settings
+from ray_gossip.migrations.configs import Settings, has_no_equal_today, is_stored_config, replace_removed_settings
 
 Tree = dict[str, Any]
 
@@ -158,6 +158,11 @@ def upgrade_point(point: Tree, tree: Tree) -> Tree:
             del upgraded[key]
             upgraded |= replacement
     return upgraded
+
+
+def is_point_outdated(point: Tree) -> bool:
+    """Returns whether a trial has tried a value that no longer exists. Its result is none of the nearest one."""
+    return any(has_no_equal_today(key, value) for key, value in point.items())
 
 
 def upgrade_metrics(metrics: Tree, point: Tree) -> Tree:

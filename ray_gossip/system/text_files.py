@@ -106,7 +106,7 @@ def _read_file(file: Path, encoding: str | None) -> str:
     if "\0" in text:
         raise DataError(f"{problem} (it has zero bytes): {fix}")
     if encoding and (other := _find_contradicting_unicode(file, text)):
-        raise DataError(f"{file} is {other}, but data.args.encoding={name}: save all files in one encoding")
+        raise DataError(f"{file} is {other}, but data.args.encoding={name}: save all files in one, and name that")
     return text.replace("\ufeff", "")  # files that were joined have several byte order marks
 
 

@@ -35,6 +35,7 @@ from ray_gossip.tuning.sweep import (
     REPORT_FILE,
     REPORT_FILES,
     RESULTS_FILE,
+    SWEEP_FILE,
     Sweep,
     load_saved_sweep,
 )
@@ -113,10 +114,13 @@ def write_live_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) 
 
 
 def set_report_aside(saved: Sweep, place: str) -> None:
-    """Moves the report of a sweep that goes on to `report-1/`, or the next such folder. Raises OSError.
+    """Moves the report of a sweep that goes on to `report-1/`, or the next such folder, with a copy of its config.
 
     Args:
         saved: the sweep for which the report was written.
+
+    Raises:
+        OSError: a file cannot be moved.
     """
     from ray_gossip.tuning.hparams import remove_first_screen  # loads Ray
 
@@ -125,7 +129,8 @@ def set_report_aside(saved: Sweep, place: str) -> None:
     names = [name for name in entries if name in (*REPORT_FILES, *best_files)]
     folder = next(name for name in (f"report-{number}" for number in count(1)) if name not in entries)
 
-    for name in names:  # a URI cannot rename
+    copied = [*names, SWEEP_FILE] if names and SWEEP_FILE in entries else names
+    for name in copied:  # a URI cannot rename
         storage.write(storage.join_path(place, folder), name, storage.read(place, name))
     for name in names:
         storage.remove_or_raise(place, name)

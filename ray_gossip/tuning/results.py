@@ -12,6 +12,7 @@ from typing import Any
 from ray.tune.experiment import Trial
 
 from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.migrations.sweeps import is_point_outdated
 from ray_gossip.system import storage
 from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.hardware import decode_node_uses
@@ -28,19 +29,29 @@ class EarlierAttempts:
 
     Attributes:
         outcomes: by trial id, without secrets and histories. Exactly the trials that a resume runs are unfinished.
+        folders: of all trials, including those that no longer count. A new trial must not take one.
     """
 
     records: list[TrialRecord] = field(default_factory=list)
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     state: SearchState = field(default_factory=SearchState)
+    folders: list[str] = field(default_factory=list)
 
 
 def read_earlier_attempts(sweep: Sweep, place: str) -> EarlierAttempts:
     """Reads the sweep in `place`, which is about to resume as `sweep`. Raises ConfigError."""
     with storage.reraise_as_config_error(f"--resume: cannot read the trials in {place}"):
-        records, state = read_tune_state(place)
+        records, state = _read_trials(sweep, place)
         outcomes = {record.trial_id: _read_outcome_for_resume(sweep, place, record) for record in records}
-    return EarlierAttempts(records, outcomes, state)
+        folders = [name for name in storage.list_folders(place) if re.fullmatch(r"trial-[0-9]+", name)]
+    return EarlierAttempts(records, outcomes, state, folders)
+
+
+def _read_trials(sweep: Sweep, place: str) -> tuple[list[TrialRecord], SearchState]:
+    records, state = read_tune_state(place)
+    if sweep.settings.tune.scheduler != "pbt":  # its trials change their values anyway
+        records = [each for each in records if not is_point_outdated(each.point)]
+    return records, state
 
 
 def _read_outcome_for_resume(sweep: Sweep, place: str, trial: TrialRecord) -> Outcome:
@@ -56,7 +67,7 @@ def _read_outcome_for_resume(sweep: Sweep, place: str, trial: TrialRecord) -> Ou
 
 def read_outcomes(sweep: Sweep, place: str) -> list[Outcome]:
     """Returns all trials that were started, sorted by name. Raises OSError."""
-    records, _ = read_tune_state(place)
+    records, _ = _read_trials(sweep, place)
     return [_read_outcome(sweep, place, record) for record in records]
 
 

@@ -15,7 +15,7 @@ from typing import Any, TextIO
 from ray import tune
 from ray.tune.logger import JsonLoggerCallback
 
-from ray_gossip.config.loading import with_absolute_paths
+from ray_gossip.config.loading import parse_config_text, with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.driver.node_checks import check_storage
@@ -24,6 +24,7 @@ from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
+from ray_gossip.migrations import is_earlier_format
 from ray_gossip.system import storage
 from ray_gossip.system.environment import set_default_env_vars
 from ray_gossip.system.folders import lock_run_dir
@@ -98,7 +99,7 @@ def run_sweep(
         check_storage(place)
         saved = load_saved_sweep(place) if resume else None
         searcher = Points(masked, points, stored, num_skipped=earlier.state.num_skipped)
-        has_new_config = saved is None or saved.dump() != sweep.dump()
+        has_new_config = saved is None or saved.dump() != sweep.dump() or _has_earlier_format(place)
         if saved is not None and (has_new_config or searcher.count_remaining()):
             with storage.reraise_as_config_error(f"--resume: cannot keep the earlier report in {place}"):
                 write_live_report(masked, [*stored.values()], place=place)  # first, so that `status` always has one
@@ -207,6 +208,10 @@ def _build_trainable(sweep: Sweep, place: str) -> Any:
         tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules, environment=environment),
         lambda point: resources(sweep.config(point)),
     )
+
+
+def _has_earlier_format(place: str) -> bool:
+    return is_earlier_format(parse_config_text(storage.read(place, SWEEP_FILE), called=SWEEP_FILE))
 
 
 def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:

@@ -41,7 +41,8 @@ class TrialGenerator(SearchAlgorithm):
         self._place = place
         self._earlier = earlier
         self._time_left_s = time_left_s
-        self._last_number = max((_number_of(each.name) for each in earlier.records), default=0)
+        names = [*earlier.folders, *(each.name for each in earlier.records)]
+        self._last_number = max(map(_number_of, names), default=0)
         self._spec: dict[str, Any]  # what Tune wants in every trial
         self._began_at: float  # by the monotonic clock
 

@@ -32,6 +32,7 @@ def test_stored_run_goes_on_from_its_checkpoint(archive: Path, tmp_path: Path, r
     assert {each["peer_index"]: each["local_step"] for each in run.events("PeerStarted")}[0] == step
     assert run.summary["merged_accuracy"] > 0.95
     assert yaml.safe_load((folder / "config.yaml").read_text())["format"] == run.summary["format"] == FORMAT
+    assert "format" not in yaml.safe_load((folder / "config-1.yaml").read_text())
 
 
 @pytest.mark.parametrize("archive", only_slowly_except(WITH_LOOP, 2), ids=archive_name)
@@ -56,3 +57,23 @@ def test_stored_sweep_keeps_its_trials_and_runs_the_others(archive: Path, tmp_pa
     assert report["trials"]["finished"] >= 4
     assert report["trials"]["failed"] == report["trials"]["unfinished"] == 0
     assert (folder / "trial-001/events.jsonl").read_bytes() == first
+
+
+@pytest.mark.slow
+def test_trial_of_a_removed_value_does_not_count_for_the_nearest_one(tmp_path: Path, ray: str) -> None:
+    folder = tmp_path / "sweep"
+    words = ("swarm.num_peers=2", "train.local_steps=10", "tune.seeds=1", "space.gossip.compression.grid=[none, 2bit]")
+    with Run(folder, *words, command="tune", address=ray) as sweep:
+        assert sweep.finish().code == 0, sweep
+    for file in [folder / "sweep.yaml", folder / "report.json", *folder.glob("experiment_state-*.json")]:
+        file.write_text(file.read_text().replace("2bit", "fp16").replace(f"format: {FORMAT}\n", ""))
+    events = (folder / "trial-002/events.jsonl").read_bytes()
+
+    for _ in range(2):
+        with Run(folder, "--resume", command="tune", address=ray) as sweep:
+            assert sweep.finish().code == 0, sweep
+        ranking = json.loads((folder / "report.json").read_text())["ranking"]
+        values = {each["name"]: each["values"]["gossip.compression"] for each in ranking}
+        assert values == {"trial-001": "none", "trial-003": "8bit"}
+    assert (folder / "trial-002/events.jsonl").read_bytes() == events
+    assert all("fp16" in (folder / "report-1" / name).read_text() for name in ("report.json", "sweep.yaml"))
