@@ -73,7 +73,7 @@ def test_trial_of_a_removed_value_does_not_count_for_the_nearest_one(tmp_path: P
         with Run(folder, "--resume", command="tune", address=ray) as sweep:
             assert sweep.finish().code == 0, sweep
         ranking = json.loads((folder / "report.json").read_text())["ranking"]
-        values = {each["name"]: each["values"]["gossip.compression"] for each in ranking}
+        values = {each["trial"]: each["values"]["gossip.compression"] for each in ranking}
         assert values == {"trial-001": "none", "trial-003": "8bit"}
     assert (folder / "trial-002/events.jsonl").read_bytes() == events
     assert all("fp16" in (folder / "report-1" / name).read_text() for name in ("report.json", "sweep.yaml"))

@@ -39,8 +39,8 @@ def test_seed_gives_the_same_events_and_bits_in_another_process_and_under_load()
     assert simulate(partial(run_seed, 3), seed=4)[0] != first[0]
 
 
-def test_two_thousand_seeds_cover_all_possible_pairs_of_values():
-    scenarios = [*map(draw_scenario, range(1, 2001))]
+def test_three_thousand_seeds_cover_all_possible_pairs_of_values():
+    scenarios = [*map(draw_scenario, range(1, 3001))]
     covered = set().union(*(each.value_pairs() for each in scenarios))
     assert possible_pairs() - covered == set()
     assert {*itertools.chain(*covered)} == {

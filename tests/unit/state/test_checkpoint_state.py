@@ -32,7 +32,7 @@ def trainer(**sections):
 
 
 def resume(trainer, state, *, samples, is_same_shard):
-    state = state | {"samples": samples, "position": state["position"] if is_same_shard else 0}
+    state = state | {"round": -1, "samples": samples, "position": state["position"] if is_same_shard else 0}
     saved = LoopCheckpointState(trainer.model, None, state=state, trainer=trainer)
     saved.restore_rng_and_hook_optimizer()
 

@@ -75,7 +75,7 @@ def calls_on_blocks(memory, bits):
     for residual in (None, memory.floats(padded)):
         yield "average_blocks", *parts, 2.0, answer, num_blocks, residual, True
     yield "largest_last_word", messages[1], num_blocks * block_bytes, block_bytes, 0x7FFF
-    yield "sketch_change", sent, answer, False, sample, num_sampled, memory.floats(2 * BLOCK)
+    yield "sketch_change", sent, answer, sample, num_sampled, memory.floats(2 * BLOCK)
     yield "apply", *tensors, memory.floats(padded), sent, answer, 1.0
 
     whole = memory.noise(num_rows * all_stripes * block_bytes)
