@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 FORMAT_3_BLOCKS = 4096  # of an epoch
+_MAX_OPEN_EPOCHS = 4096  # more would only be in a damaged position
 _NO_BLOCKS = [0, ""]
 _OWNER = "owner"  # a file in a folder of version 0.1, once a run has recognized that folder as its own
 
@@ -79,7 +80,7 @@ def _position_of_format_3(state: Mapping[str, Any]) -> list[Any]:
     num_blocks = min(num_samples, FORMAT_3_BLOCKS)
 
     def mark(epoch: int, bits: int) -> int:
-        if not 0 <= epoch - first_epoch < FORMAT_3_BLOCKS:
+        if not 0 <= epoch - first_epoch < _MAX_OPEN_EPOCHS:
             raise ValueError(f"epoch {epoch} is far from epoch {first_epoch}")
         return bits << (epoch - first_epoch) * num_blocks
 

@@ -43,7 +43,7 @@ _KEYS_OF_ALL_FORMATS = (
     *("swarm.max_replacements_per_run", "swarm.silent_s", "gossip.consensus_target", "gossip.cross_every"),
     *("gossip.allreduce_s", "gossip.outer_lr", "faults.per_peer_hour", "checkpoint.best_by"),
 )
-PLAIN_MEAN = {"gossip.rescale": False, "gossip.average_second_moments": False}  # suits an earlier learning rate
+_PLAIN_MEAN = {"gossip.rescale": False, "gossip.average_second_moments": False}  # suits an earlier learning rate
 
 
 class ConfigFile(NamedTuple):
@@ -76,7 +76,7 @@ def upgrade_config(tree: Mapping[str, Any], file: ConfigFile) -> dict[str, Any]:
 
     stored = _settings_of(tree)
     settings = dict(stored)
-    if tree.get("format", 0) < 10 and _lists_all_keys(stored):
+    if tree.get("format", 0) < 10 and _lists_most_keys(stored):
         settings |= _settings_before_format_10(stored, file)
     silenced = silence if isinstance(silence, list) else ()
     settings = replace_removed_settings(settings, varied=_varied_keys(tree), silence=silenced)
@@ -93,11 +93,11 @@ def upgrade_config(tree: Mapping[str, Any], file: ConfigFile) -> dict[str, Any]:
 
 def is_stored_config(tree: Mapping[str, Any]) -> bool:
     """Returns whether a run or a sweep has written these nested dicts, and not a user."""
-    return "format" in tree or _lists_all_keys(_settings_of(tree))
+    return "format" in tree or _lists_most_keys(_settings_of(tree))
 
 
-def _lists_all_keys(settings: Settings) -> bool:
-    """A user may have deleted some lines or sections of a stored config."""
+def _lists_most_keys(settings: Settings) -> bool:
+    """Allows three missing keys, because a user may have deleted lines or sections of a stored config."""
     return len(settings.keys() & {*_KEYS_OF_ALL_FORMATS}) >= len(_KEYS_OF_ALL_FORMATS) - 3
 
 
@@ -119,7 +119,7 @@ def replace_removed_settings(
     for key, value in settings.items():
         if key not in _REMOVED_KEYS and (key, value) not in _REMOVED_VALUES:
             continue
-        if key in _REMOVED_KEYS and type(value) is not type(_REMOVED_KEYS[key]):
+        if isinstance(_REMOVED_KEYS.get(key), bool) and not isinstance(value, bool):
             continue  # it never was valid, so the schema refuses it
         del replaced[key]
         is_default = key in _REMOVED_KEYS and value == _REMOVED_KEYS[key]
@@ -201,7 +201,7 @@ def _varied_keys(tree: Mapping[str, Any]) -> list[str]:
 
 def _settings_before_format_10(stored: Settings, file: ConfigFile) -> Settings:
     """Returns the settings that keep a run's behaviour, for the keys that its version lacked or read otherwise."""
-    settings: Settings = {key: value for key, value in PLAIN_MEAN.items() if key not in stored}
+    settings: Settings = {key: value for key, value in _PLAIN_MEAN.items() if key not in stored}
 
     # Format 5: torchvision's and timm's factories get the number of classes.
     factory, args = str(stored.get("model.factory")), stored.get("model.args") or {}
@@ -284,7 +284,7 @@ def settings_of_saved_state(state: Mapping[str, Any], gossip: Mapping[str, Any],
     current = _settings_of({"gossip": dict(gossip)})
     settings: Settings = {}
     if not state.get("rescale") and "rescale" not in given:
-        settings |= PLAIN_MEAN
+        settings |= _PLAIN_MEAN
 
     equal_steps = state.get("equal_steps", "if_auto")
     if equal_steps == "if_auto":
