@@ -6,6 +6,7 @@ import contextlib
 import io
 import logging
 import re
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -26,6 +27,7 @@ class S3Server:
 
     def __init__(self) -> None:
         self.environment = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b", "AWS_EC2_METADATA_DISABLED": "true"}
+        self.environment["AWS_REGION"] = "us-east-1"
         self.delay_s = 0.0  # of each request
         self.requests: list[str] = []
         self.denied: list[str] = []
@@ -35,6 +37,32 @@ class S3Server:
         self._backend.reset()
         self._backend.create_bucket(BUCKET, "us-east-1")
         self._lock = threading.Lock()  # moto closes an object that is replaced, even while another request reads it
+
+    def start(self, port: int = 0) -> None:
+        self._server = make_server("127.0.0.1", port, self, threaded=True)
+        self._thread = threading.Thread(target=self._server.serve_forever)
+        self._thread.start()
+        self.environment["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{self._server.server_port}"
+
+    def stop(self) -> None:
+        self._server.shutdown()
+        self._thread.join()
+
+    @contextlib.contextmanager
+    def outage(self) -> Iterator[None]:
+        """Refuses all connections while the context lasts."""
+        port = self._server.server_port
+        self.stop()
+        try:
+            with socket.socket() as placeholder:  # so that no other process takes the port
+                placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                placeholder.bind(("127.0.0.1", port))
+                yield
+        finally:
+            self.start(port)
+
+    def remove_bucket(self) -> None:
+        self._backend.reset()
 
     def __call__(self, environ: Any, respond: Any) -> Any:
         request = Request(environ, populate_request=False)
@@ -64,12 +92,10 @@ class S3Server:
 def serve_s3() -> Iterator[S3Server]:
     """Yields an empty server. Its `environment` leads clients to it."""
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
-    server = make_server("127.0.0.1", 0, s3 := S3Server(), threaded=True)
-    s3.environment["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{server.server_port}"
-    (thread := threading.Thread(target=server.serve_forever)).start()
+    s3 = S3Server()
+    s3.start()
     try:
         yield s3
     finally:
-        server.shutdown()
-        thread.join()
-        s3._backend.reset()
+        s3.stop()
+        s3.remove_bucket()

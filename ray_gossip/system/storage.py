@@ -24,12 +24,12 @@ from ray_gossip.system.outages import Service, request_pool
 
 _OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
 _CHUNK_BYTES = 1 << 20
-_REQUEST_BYTES, _NUM_REQUESTS = 8 << 20, 8  # a request waits tens of milliseconds, so several large ones run at once
+_REQUEST_BYTES = 8 << 20  # below 10 MiB, from which on pyarrow uploads a file in parts
+_NUM_REQUESTS = 8  # a request waits tens of milliseconds, so several large ones run at once
 _MAX_MOVED_BYTES = 4 * 10**9  # an object store moves at most 5 GB
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # one slash, because Path collapses the two
 _BUCKET_AND_KEY = re.compile(r"((?:s3|gs|gcs)://[^/]+)(.*)")
 _LOGIN_VARIABLES = ("AWS_", "GOOGLE_")  # prefixes; a client reads these only when it is created
-_MAX_BUFFERED_BYTES = 32 << 20  # of a file that is uploaded from memory
 _NUM_READS = 5  # of a file that keeps being replaced
 # pyarrow has the kind of an error only in its text. Its clients for other stores than S3 have their own retries.
 _PASSING_ERROR = re.compile(
@@ -59,8 +59,11 @@ def reraise_as_config_error(problem: str) -> Iterator[None]:
 
 def outlast_outage(place: str, request: Callable[[], T]) -> T:
     """Repeats a request for as long as its bucket has a passing error. Raises OSError."""
-    if (in_bucket := _BUCKET_AND_KEY.fullmatch(_split_off_uri_query(place)[0])) is None:
+    address, _ = _split_off_uri_query(place)
+    in_bucket = _BUCKET_AND_KEY.fullmatch(address)
+    if in_bucket is None:
         return request()
+
     bucket = _buckets.setdefault(in_bucket[1], Service(in_bucket[1]))
     return bucket.call(request, is_passing=is_passing_error)
 
@@ -158,7 +161,7 @@ def join_path(place: str, name: str) -> str:
 
 def write(place: str, name: str, content: bytes) -> None:
     """Writes a file atomically. Raises OSError."""
-    if place.startswith("s3:"):  # it replaces an object atomically, which saves the requests for a temporary one
+    if place.startswith("s3:"):
         with request_pool(1) as pool:  # in the main thread, Ctrl-C could close the object while it is empty
             pool.submit(outlast_outage, place, partial(_write_object, place, name, content)).result()
     else:
@@ -167,6 +170,13 @@ def write(place: str, name: str, content: bytes) -> None:
 
 
 def _write_object(place: str, name: str, content: bytes) -> None:
+    # If an upload in parts fails to begin, pyarrow replaces the object by an empty one when it closes the stream.
+    if len(content) > _REQUEST_BYTES:
+        with open_atomic(place, name) as file:
+            file.write(content)
+        return
+
+    # One request replaces an object atomically, which saves the requests for a temporary one.
     check_write_guards()
     filesystem, path = _filesystem_and_path(place)
     with filesystem.open_output_stream(f"{path}/{name}", compression=None) as stream:
@@ -318,9 +328,12 @@ def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
         if not is_uri(place):
             yield from iter(lambda: file.read(num_bytes), b"")
             return
+
+        size = file.seek(0, os.SEEK_END)
+        read_at = cast(Any, file).raw.read_at
         requests = []
-        for offset in range(0, size := file.seek(0, os.SEEK_END), _REQUEST_BYTES):
-            requests.append(pool.submit(cast(Any, file).raw.read_at, min(_REQUEST_BYTES, size - offset), offset))
+        for offset in range(0, size, _REQUEST_BYTES):
+            requests.append(pool.submit(read_at, min(_REQUEST_BYTES, size - offset), offset))
             if len(requests) == _NUM_REQUESTS:
                 yield requests.pop(0).result()
         yield from (request.result() for request in requests)
@@ -372,7 +385,8 @@ def list_local_files(folder: Path) -> dict[str, FileVersion]:
     for path in folder.rglob("[!.]*"):
         with contextlib.suppress(FileNotFoundError):  # the run has just moved it
             if path.is_file():
-                files[str(path.relative_to(folder))] = FileVersion((stat := path.stat()).st_size, stat.st_mtime_ns)
+                stat = path.stat()
+                files[str(path.relative_to(folder))] = FileVersion(stat.st_size, stat.st_mtime_ns)
     return files
 
 
@@ -391,13 +405,15 @@ def upload(folder: Path, place: str) -> None:
 
 def copy_files(source: str, target: str, names: Iterable[str]) -> None:
     """Copies the files with these relative paths from or to a local folder, each atomically. Raises OSError."""
+    # `pyarrow.fs.copy_files` would lose files: it reports success after a part of an upload has failed. If an upload
+    # fails to begin, it leaves the first 10 MiB in place of the old object.
 
     def copy(name: str) -> None:
         below, _, base = name.rpartition("/")
         place = join_path(target, below) if below else target
         if is_uri(target):
             num_bytes = Path(source, name).stat().st_size
-            if num_bytes <= _MAX_BUFFERED_BYTES:
+            if num_bytes <= _REQUEST_BYTES:
                 write(place, base, Path(source, name).read_bytes())
                 return
             if num_bytes > _MAX_MOVED_BYTES:
@@ -410,7 +426,7 @@ def copy_files(source: str, target: str, names: Iterable[str]) -> None:
         outlast_outage(target, stream)
 
     with request_pool(_NUM_REQUESTS) as pool:  # each download of a large file holds 75 MB
-        [*pool.map(lambda name: _repeat_if_replaced(lambda: copy(name)), names)]
+        list(pool.map(lambda name: _repeat_if_replaced(partial(copy, name)), names))  # raises the first error
 
 
 def _split_off_uri_query(place: str) -> tuple[str, str]:

@@ -1,5 +1,6 @@
 """The rule for outside services, alone and with a bucket. `tests/job/test_outages.py` has whole runs."""
 
+import contextlib
 import random
 import shlex
 import tempfile
@@ -88,6 +89,55 @@ def test_large_file_is_written_and_read_through_outages(bucket, tmp_path, kind):
         first = file.read(1000)
         bucket.fail(kind, for_s=8)
         assert {first + file.read(len(content)) == content, bucket.is_outage_over} == {True}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("refused", ["?uploads", "partNumber=2"])
+def test_failed_upload_in_parts_raises_and_keeps_the_old_file(bucket, tmp_path, refused):
+    storage.write(HOME, "events.jsonl", b"old")
+    (tmp_path / "events.jsonl").write_bytes(content := bytes(15 << 20))
+    s3 = bucket.backend
+    bucket.backend = lambda request, body: (400, [], b"") if refused in request.path else s3(request, body)
+
+    with pytest.raises(OSError, match="HTTP status 400"):
+        storage.upload(tmp_path, HOME)
+    assert storage.read(HOME, "events.jsonl") == b"old"
+
+    with pytest.raises(OSError, match="HTTP status 400"):
+        storage.write(HOME, "events.jsonl", content)
+    assert storage.read(HOME, "events.jsonl") == b"old"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mistake", "command", "cause"),
+    [
+        ("wrong credentials", "train --run-dir", "ACCESS_DENIED"),
+        ("wrong credentials", "status", "INVALID_ACCESS_KEY_ID"),
+        ("missing bucket", "train --run-dir", "NO_SUCH_BUCKET"),
+        ("missing bucket", "status", "holds no run"),
+    ],
+)
+def test_mistake_is_not_taken_for_an_outage(monkeypatch, capsys, mistake, command, cause):
+    from moto.core import enable_iam_authentication
+
+    from tests.s3_server import serve_s3
+
+    with serve_s3() as s3, contextlib.ExitStack() as stack:
+        for name, value in s3.environment.items():
+            monkeypatch.setenv(name, value)
+        if mistake == "wrong credentials":
+            stack.enter_context(enable_iam_authentication())  # moto knows no user
+        else:
+            s3.remove_bucket()
+
+        began_at = time.monotonic()
+        assert cli.main([*command.split(), "s3://me:password-of-the-bucket@team/users/me/run"]) == 2
+        assert time.monotonic() - began_at < 15
+
+    (line,) = capsys.readouterr().err.splitlines()
+    assert cause in line
+    assert "password-of-the-bucket" not in line
 
 
 @pytest.mark.slow
