@@ -1,7 +1,11 @@
-"""The rule for outside services, such as buckets and trackers.
+"""The rule for outages of a bucket.
 
 A request that fails with a passing error is repeated with backoff, until the outage has lasted `OUTAGE_S`. All requests
 of a process share that time, so their waits do not add up. After it, each gets one attempt until one succeeds.
+
+pyarrow's `retry_strategy` cannot do this. Nothing interrupts its retries, and a process does not exit before they have
+ended, even from a daemon thread, so a stop would take minutes. Its standard strategy also has only 100 retries for all
+requests of a client: eight uploads use them up in 150 s. So pyarrow retries for seconds, and we for minutes.
 """
 
 from __future__ import annotations
@@ -54,7 +58,8 @@ _patiences: ContextVar[tuple[Patience, ...]] = ContextVar("patiences", default=(
 def request_pool(num_threads: int) -> Iterator[ThreadPoolExecutor]:
     """Yields threads with the caller's patience. They give up when the context ends, so that Ctrl-C stays prompt."""
     patience = Patience()
-    with ThreadPoolExecutor(num_threads, initializer=_patiences.set, initargs=((*_patiences.get(), patience),)) as pool:
+    patiences = (*_patiences.get(), patience)
+    with ThreadPoolExecutor(num_threads, initializer=_patiences.set, initargs=(patiences,)) as pool:
         try:
             yield pool
         finally:
@@ -62,7 +67,7 @@ def request_pool(num_threads: int) -> Iterator[ThreadPoolExecutor]:
 
 
 class Service:
-    """Knows since when an outside service has been failing."""
+    """Knows since when a bucket has been failing."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -92,8 +97,11 @@ class Service:
 
     def _note_failure(self, error: OSError) -> float:
         """Returns when the outage began."""
-        now = self._failed_at = time.monotonic()
-        down_since = self._down_since = self._down_since or now
+        now = time.monotonic()
+        down_since = self._down_since or now
+        self._failed_at = now
+        self._down_since = down_since
+
         if now - down_since > _QUIET_S and self._announced_outage != down_since:
             self._announced_outage = down_since
             announce_wait(f"{self._name} has failed ({first_line(error)}); trying again for up to {OUTAGE_S:g} s")

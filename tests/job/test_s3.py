@@ -6,16 +6,19 @@ import contextlib
 import json
 import random
 import signal
+import subprocess
 import sys
 import time
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from ray_gossip.checkpoints.manifest import describe_checkpoint_damage, list_manifests
 from ray_gossip.system import storage
 from tests.job.clusters import start_cluster
 from tests.job.networks import PACED
-from tests.job.runs import ROOT, RUN_S, Run, finish, finish_in
+from tests.job.runs import COMMAND, ROOT, RUN_S, Run, finish, finish_in
 from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -117,6 +120,47 @@ def test_file_that_is_replaced_during_read_comes_back_whole(s3, tmp_path, new):
     replace_during_next_read()
     with pytest.raises(storage.FileReplacedError), storage.open_for_reading(HOME, "state") as file:
         file.read()
+
+
+def test_outage_of_two_minutes_stops_no_training_loses_no_file_and_shows_no_password(s3, address, tmp_path):
+    uri = f"{HOME}/outage"
+    password = "password-of-the-bucket"
+    with_login = uri.replace("s3://", f"s3://me:{password}@")
+    with Run(with_login, *slow_until(tmp_path / "hurry"), "train.local_steps=1000", address=address) as run:
+        wait_for_checkpoint(run, uri)
+        with s3.outage():
+            began_at = time.time()
+            time.sleep(90)
+            (tmp_path / "hurry").touch()  # so that the last steps, too, fall into the outage
+            time.sleep(30)
+        assert run.finish().code == 0, run
+
+    files = {name: storage.read(uri, name) for name in storage.list_files(uri)}
+    assert {"config.yaml", "model.pt", "summary.json"} <= files.keys()
+    last = list_manifests(f"{uri}/checkpoints")[0]
+    assert last.local_step == 1000
+    assert describe_checkpoint_damage(f"{uri}/checkpoints", last) == ""
+
+    records = [json.loads(line) for line in files["events.jsonl"].splitlines()]
+    for peer_index in range(2):
+        progress = [each for each in records if each["event"] == "Progress" and each["peer_index"] == peer_index]
+        times = [each["wall_time"] for each in progress]
+        assert times[0] < began_at < began_at + 90 < times[-1]
+        assert max(later - earlier for earlier, later in pairwise(times)) < 15
+
+    assert "trying again for up to 300 s" in run.stderr
+    assert password not in run.stdout + run.stderr
+    assert [name for name, content in files.items() if password.encode() in content] == []
+
+
+def test_ctrl_c_ends_a_command_that_waits_for_the_bucket(s3):
+    with s3.outage(), subprocess.Popen([*COMMAND, "status", HOME], stderr=subprocess.PIPE, text=True) as command:
+        try:
+            assert "trying again" in command.stderr.readline()
+            command.send_signal(signal.SIGINT)
+            assert command.wait(20) == 130
+        finally:
+            command.kill()
 
 
 TRAINER = """
