@@ -115,6 +115,7 @@ class Ledger:
     is_used: bool = False  # by this peer
     first_taken_at: float = math.inf
     changed_at: float = -math.inf
+    informed_at: dict[str, float] = field(default_factory=dict)  # when each neighbour was last sent the position
     active_at: float = -math.inf  # when the loop last took or finished samples
     step_times: deque[float] = field(default_factory=lambda: deque(maxlen=8))
     take_times: deque[float] = field(default_factory=lambda: deque(maxlen=OWNER_PERIOD))

@@ -50,6 +50,7 @@ _MAX_LOAN_S = 5.0  # on a far link, a loan lasts for 20 round trips, but no long
 _MAX_REFUSALS = 4  # after this many refused loans in a row, a peer regards all blocks as handed out
 _BORROWERS_PER_OWNER = 4  # about this many peers ask an owner; otherwise the whole swarm would ask the slowest
 _MIN_BLOCKS_PER_TURN = 16  # that a peer takes of its own, before it asks whether others need help
+_REPEAT_POSITION_S = 2.0  # in case a note is lost
 _GIVE_UP_S = MAX_LEASE_S + 300.0  # without any progress
 _POLL_S = 0.02
 _MAX_LEDGERS = 1000  # limits the memory that other peers can make this one use
@@ -387,10 +388,17 @@ class WorkSharing:
                     for peer_id in self._sample([*held], _BORROWERS_PER_OWNER):
                         self._send(ledger, peer_id)
 
-                # Spread the position.
                 if self._owners.others and now < ledger.changed_at + self.freeze_s:
-                    self._peers_to_inform = self._peers_to_inform or self._sample(self._neighbours)
-                    self._send(ledger, self._peers_to_inform.pop())
+                    self._spread_position(ledger, now)
+
+    def _spread_position(self, ledger: Ledger, now: float) -> None:
+        """Informs the next neighbour, unless that has recently been told the same, as during long steps."""
+        self._peers_to_inform = self._peers_to_inform or self._sample(self._neighbours)
+        neighbour = self._peers_to_inform.pop()
+        informed_at = ledger.informed_at.get(neighbour, -math.inf)
+        if informed_at <= ledger.changed_at or now >= informed_at + _REPEAT_POSITION_S:
+            ledger.informed_at[neighbour] = now
+            self._send(ledger, neighbour)
 
     def receive(self, sender: str, payload: bytes) -> None:
         """Handles a note. Ignores one that is malformed, or from a peer that is not a member."""

@@ -109,8 +109,5 @@ class Commands(Protocol):
     async def send_to_driver(self, *, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
 
-    async def send_note(self, *, peer_id: str, payload: bytes) -> None:
-        """Sends bytes to the training process of another peer."""
-
     async def take_external_records(self) -> list[Record]:
         """Returns the records that external peers have sent for the driver since the last call."""

@@ -74,6 +74,13 @@ class ExitMessage(NamedTuple):
     why: str
 
 
+class SentNote(NamedTuple):
+    """The client sends a message to the training process of another peer. A reply would double the cost."""
+
+    receiver: str  # peer id
+    payload: bytes
+
+
 class ReceivedNote(NamedTuple):
     """The server delivers a message from the training process of another peer."""
 

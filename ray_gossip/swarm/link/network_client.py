@@ -46,6 +46,7 @@ from ray_gossip.swarm.link.ipc import (
     ReceivedNote,
     Reply,
     Request,
+    SentNote,
     StateTransfer,
 )
 from ray_gossip.swarm.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
@@ -272,7 +273,8 @@ class NetworkClient:
 
     def send_note(self, peer_id: str, payload: bytes) -> None:
         """Sends bytes to `on_note` of another peer. They may be lost or overtaken. Safe in any thread."""
-        self.call(Commands.send_note, peer_id=peer_id, payload=payload)
+        if not self._is_restarting.is_set():
+            self._process.send(SentNote(peer_id, payload))
 
     def _on_event(self, event: _Event) -> None:
         match event:
@@ -508,9 +510,12 @@ class NetworkProcess:
             if self.exit_reason:
                 return make_interrupted_future(self.exit_reason)
             self._futures[number] = future
-        with contextlib.suppress(OSError):  # the receiving thread notices the closed socket
-            self._wire.send(Request(number, command.__name__, arguments), *cast(Sequence[int], files))
+        self.send(Request(number, command.__name__, arguments), *cast(Sequence[int], files))
         return future
+
+    def send(self, message: Request | SentNote, *files: int) -> None:
+        with contextlib.suppress(OSError):  # the receiving thread notices the closed socket
+            self._wire.send(message, *files)
 
     def kill(self) -> None:
         self._started.kill()

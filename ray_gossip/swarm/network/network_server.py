@@ -56,6 +56,7 @@ from ray_gossip.swarm.link.ipc import (
     ReceivedNote,
     Reply,
     Request,
+    SentNote,
     StateTransfer,
 )
 from ray_gossip.swarm.link.round_link import RoundLink, ViewUpdate
@@ -176,6 +177,8 @@ class NetworkServer(Commands):
         """Handles messages until the training process kills this one. Raises EOFError if it is gone."""
         while True:
             match self._wire.receive():
+                case SentNote() as note, _:
+                    self._loop.call_soon_threadsafe(self._send_note, note)
                 case Request() as request, _ if inspect.iscoroutinefunction(getattr(self, request.command)):
                     self._start_task(self._run_async_command(request))
                 case Request(number, command, arguments), files:
@@ -357,9 +360,6 @@ class NetworkServer(Commands):
                         )
                         return
 
-    async def send_note(self, peer_id: str, payload: bytes) -> None:
-        self._membership.send(peer_id, Note(payload))
-
     async def take_external_records(self) -> list[Record]:
         return self._external_records.take_records(self._membership.view)
 
@@ -535,6 +535,10 @@ class NetworkServer(Commands):
         has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
         will_come = has_begun or self._rounds.listener.can_reach(round)
         return 0.0 if will_come else busy_s
+
+    def _send_note(self, note: SentNote) -> None:
+        self._membership.send(note.receiver, Note(note.payload))
+        self._messenger.advance()
 
     def _on_note(self, sender: str, payload: bytes) -> None:
         """Passes a note on to the training process, which may be frozen."""

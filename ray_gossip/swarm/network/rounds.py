@@ -350,8 +350,17 @@ class RoundRunner:
         """Wakes the data thread if the change may concern it. Call it in the event loop."""
         with self._lock:
             is_called = any(self.listener.can_reach(call.stage.round) for call in self._protocol.rounds.calls)
-        if self._is_forming_group or is_called:
+            has_news = self._is_forming_group and self._has_news_of_group()
+        if has_news or is_called:
             self._poller.wake()
+
+    def _has_news_of_group(self) -> bool:
+        """Most packets during a long wait, such as the notes on shared work, change nothing for the group."""
+        rounds = self._protocol.rounds
+        try:
+            return rounds.group() is not None or rounds.missing != self._signals.missing
+        except RoundAborted:
+            return True
 
     def _begin_round(self, round: Round, answer: Tensor) -> None:
         if round.plan.is_lasting:
