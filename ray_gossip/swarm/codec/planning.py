@@ -173,7 +173,7 @@ class RoundPlanner:
 
         within_s = conditions.within_s
         if not is_ready and gossip.schedule == "local" and axis > 0:  # or these rare rounds would hardly mix for long
-            within_s *= gossip.cross_every
+            within_s *= gossip.cross_every * (self.num_axes - 1)
 
         free = _count_free_bits(self._model)
         wanted = own.bits(within_s, turn=turn, fewest=fewest)
@@ -206,6 +206,7 @@ class RoundPlanner:
                 self._record_budget(axis, agreed, result)
             if agreed.is_lasting and result.needs_new_reference:
                 self.references.pop(axis, None)
+                self._group_paces.pop(axis, None)  # that budget was for updates, and would build a reference slowly
             elif agreed.is_lasting and result.outcome == "averaged":
                 self.references.pop(self._axis, None)  # of another axis, if the grid has changed
                 if axis != NO_AXIS:

@@ -211,7 +211,7 @@ class GossipEngine(PeerEngine):
             self._replace_diverged_model(f"at local step {began_at} its parameters are not finite")
         if result.outcome == "averaged":
             self.joiner.record_averaged_round()
-            if result.is_behind and pacer.lag.is_taking_mean and pacer.lag.is_far_behind(local_step):
+            if pacer.lag.prefers_reference(result, local_step):
                 self._references.take_mean_of_round(result.round, local_step)
         self.gain_control.record_round(result)
         self._update_roster(result)

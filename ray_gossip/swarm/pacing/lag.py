@@ -2,7 +2,8 @@
 
 Each peer adds its own time at the speed of each member that it reaches, because their training flows into its model
 too, also through other groups. If all are one group, only those of its latest round count. In smaller groups, none
-counts after a round that has failed or stalled. An outdated model has the weight 0, and moves all the way to the mean.
+counts after a round that has failed or stalled, and only its groupmates while a lasting group lacks a member. An
+outdated model has the weight 0, and moves all the way to the mean.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ class LagTracker:
         self._num_reached = 1  # members that it has not lost, including this peer
         self._speeds = RelativeSpeeds()
         self._trainers: Collection[int] | None = None  # of its model, as far as the latest round shows. None: all
+        self._cut_until_round = 0  # in which the group that has lacked a member meets again
         self._trainers_speed = 1.0  # the sum over those that it reaches
         self._mean_speed = 1.0  # of these
 
@@ -111,6 +113,16 @@ class LagTracker:
         if not self._has_stripes and self._taken_share < _REFERENCE_SHARE:  # low rank never reaches most of it
             return True
         return self.worth(local_step).lag_behind(self._best) > _MAX_LAG_STEPS
+
+    def prefers_reference(self, result: RoundResult, local_step: int) -> bool:
+        """Returns whether to replace the model by the reference that a round of this peer has just moved."""
+        if not (result.is_behind and self.is_taking_mean):
+            return False
+
+        # With several groups, the best model spreads from peer to peer, and each would take several rounds to get it.
+        assert result.plan is not None
+        is_whole = result.plan.format.share == 1
+        return (result.num_axes != 1 and is_whole) or self.is_far_behind(local_step)
 
     def is_outdated(self, local_step: int) -> bool:
         return self.worth(local_step, max_lag=self.max_lag(self._interval_steps)).is_outdated_by(self._best)
@@ -222,12 +234,8 @@ class LagTracker:
         self.record_missed_round(result)
         lost = peer_indices_in_causes(cause for cause in result.causes if cause.code in _OUT_OF_REACH)
         self.time.record_loss(lost)
-        has_failed = result.outcome != "averaged"
         has_stalled = waiting_steps > max(PARTED_MAX_LAG, _SHORT_LAG_ROUNDS * interval_steps)
-        if result.num_axes == 1:  # all peers are one group
-            self._trainers = result.group
-        elif Code.SCHEDULED_ALONE not in cause_codes(result.causes):  # such a round does not show whom it reaches
-            self._trainers = (self._peer_index,) if has_failed or has_stalled else None
+        self._record_trainers(result, has_stalled=has_stalled)
         if result.outcome == "averaged":
             # If it is outdated so soon after a mean, the other members of that mean are outdated too.
             has_just_averaged = self._round >= max(0, result.round - _PARTED_LAG_ROUNDS)
@@ -251,6 +259,22 @@ class LagTracker:
         if gone - {member.peer_index for member in view.members}:  # the others have finished
             self._parted_at_ms = self._trained_ms
         self._view = view
+
+    def _record_trainers(self, result: RoundResult, *, has_stalled: bool) -> None:
+        """Records whose training flows into this peer's model, as far as a round shows that."""
+        if result.num_axes == 1:  # all peers are one group
+            self._trainers = result.group
+        elif Code.SCHEDULED_ALONE in cause_codes(result.causes):  # such a round does not show whom it reaches
+            return
+        elif result.outcome != "averaged" or has_stalled:
+            self._trainers = (self._peer_index,)
+        elif result.causes and result.num_axes:  # the missing member may be its only link to the rest of a ring
+            self._trainers = result.group
+            self._cut_until_round = result.round + result.num_axes
+        elif result.round < self._cut_until_round:
+            self._trainers = {*(self._trainers or ()), *result.group}
+        else:
+            self._trainers = None
 
     def _record_interval(self, result: RoundResult, local_step: int, interval_steps: float) -> None:
         assert result.plan is not None

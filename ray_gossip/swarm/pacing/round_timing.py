@@ -36,6 +36,7 @@ class RoundTimer:
         self.next_round = 0
         self._came_late = False  # to the latest round
         self._has_groupmate_ahead = False  # that round lacked a member which was at a later one
+        self._recent_ahead = deque[bool](maxlen=_MAX_LAG)  # the same for each round since this peer last skipped one
         self._is_one_group = False  # the schedule of that round had a single group
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
@@ -115,9 +116,13 @@ class RoundTimer:
             keeps_order = True
         elif self._is_one_group and (self._has_groupmate_ahead or called > self.next_round + _USUAL_LAG):
             keeps_order = False  # or peers that wake together would repeat the missed rounds as a swarm of their own
+        elif self._has_groupmate_ahead and sum(self._recent_ahead) > 1:
+            keeps_order = False  # or two parts of a ring would stay some rounds apart, and never meet again
         else:
             keeps_order = is_near and self._is_quantized and not self._came_late
         round = self.next_round if keeps_order else max(self.next_round, called)
+        if round > self.next_round:
+            self._recent_ahead.clear()
         self._last_round_position = position
         self.next_round = round + 1
         return round
@@ -132,6 +137,7 @@ class RoundTimer:
         codes = cause_codes(causes)
         self._came_late = Code.CAME_LATE in codes
         self._has_groupmate_ahead = Code.AHEAD in codes
+        self._recent_ahead.append(self._has_groupmate_ahead)
         self._is_one_group = is_one_group
         if self._came_late:
             self.follow_calls()

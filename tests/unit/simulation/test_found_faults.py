@@ -407,3 +407,24 @@ def test_outdated_peer_on_a_ring_does_not_take_the_worth_of_its_outdated_neighbo
     network = {"links": "changing", "latency": "far", "slow_mbit_per_s": 0.25}
     scenario = Scenario(peers=8, events=events, steps_s=(1.04,) * 8, **settings, **network)
     assert violations(scenario, seed=1259) == []
+
+
+def test_parts_of_a_ring_that_are_some_rounds_apart_meet_again():
+    events = (
+        Event("evaluation", "founder", "any", 4.06, 60.0, victims=(0,), with_machine=True),
+        Event("broken link", "one", "start", 8.71, 2.0, victims=(6,)),
+    )
+    settings = {"groups": "ring", "message": "4bit", "pace": "delay", "speeds": 10, "duration_s": 130.0}
+    network = {"links": "slow", "latency": "far", "slow_mbit_per_s": 4.0}
+    steps_s = (0.834, 0.329, 3.289, 0.511, 0.491, 0.567, 0.602, 2.887)
+    assert violations(Scenario(peers=8, events=events, steps_s=steps_s, **settings, **network), seed=298) == []
+
+
+def test_best_model_soon_reaches_a_peer_that_is_alone_in_its_node():
+    events = (
+        Event("cut", "one", "any", 8.29, 8.0, victims=(5,), with_machine=True),
+        Event("early end", "minority", "any", 12.95, 2.0, victims=(4, 7, 0, 2)),
+    )
+    settings = {"groups": "local", "speeds": 10, "links": "slow", "latency": "far", "slow_mbit_per_s": 0.25}
+    steps_s = (0.833, 0.329, 1.6, 3.289, 0.957, 2.493, 0.648, 0.958)
+    assert violations(Scenario(peers=8, events=events, steps_s=steps_s, **settings), seed=1327) == []

@@ -174,6 +174,14 @@ def test_peers_that_have_met_behind_the_rest_of_their_swarm_go_to_its_round(is_o
     assert timer.begin_round(2.0, called=7) == round
 
 
+def test_peer_on_a_ring_skips_rounds_once_a_groupmate_has_been_ahead_twice():
+    timer, rounds = RoundTimer(GossipConfig(), position=0.0), []
+    for is_ahead in (True, False, True, True, False):
+        rounds.append(timer.begin_round(0.0, called=timer.next_round + 4))
+        timer.end_round(interval_multiplier=1, causes=(Cause(Code.AHEAD, peer_index=1),) if is_ahead else ())
+    assert rounds == [0, 1, 2, 7, 8]
+
+
 @pytest.mark.parametrize(("is_one_group", "called", "round"), [(True, 3, 1), (True, 6, 6), (False, 6, 1)])
 def test_peer_that_wakes_far_behind_its_only_group_does_not_begin_a_missed_round(is_one_group, called, round):
     timer = RoundTimer(GossipConfig(), position=0.0)
