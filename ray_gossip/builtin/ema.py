@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from ray_gossip.errors import ConfigError, first_line
 
@@ -17,6 +18,8 @@ class ExponentialMovingAverage:
 
     Update n has the decay min(decay, (1 + n) / (10 + n)). So the EMA soon forgets where it began: at random weights, or
     at the swarm's model when a peer has joined.
+
+    torch's `AveragedModel` would wait for the GPU in each update, and also average the tensors that rounds leave out.
     """
 
     def __init__(self, model: nn.Module, names: Collection[str], *, decay: float) -> None:
@@ -31,11 +34,11 @@ class ExponentialMovingAverage:
         self._weights = [*self._select(model).values()]
         self._averages = [*self._select(self._copy).values()]
 
-    @torch.no_grad()
     def update(self) -> None:
         self._num_updates += 1
         decay = min(self._decay, (1 + self._num_updates) / (10 + self._num_updates))
-        torch._foreach_lerp_(self._averages, self._weights, 1 - decay)
+        move_averages = get_ema_multi_avg_fn(decay)  # type: ignore[no-untyped-call]
+        move_averages(self._averages, self._weights, self._num_updates)
 
     @torch.no_grad()
     def restart(self) -> None:

@@ -1,6 +1,8 @@
 """Validates multiaddrs (libp2p's addresses) and identity files, and reserves ports.
 
-hivemind's parsers accept everything that passes here. They take too long to import for a quick error message.
+hivemind's parsers accept everything that passes here, but cannot replace these checks. Its `Multiaddr` accepts
+addresses that nobody can dial, such as one without a port. Importing it also loads torch and changes how that
+shares tensors, which must happen neither in the driver nor in a user's training process.
 """
 
 from __future__ import annotations

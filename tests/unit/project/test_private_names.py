@@ -60,7 +60,7 @@ USES = [
     Use("ProcessGroup", "_get_sequence_number_for_group _get_backend _device_types", "swarm/test_equal_steps.py"),
     Use("Backend.Options", "_timeout", "swarm/test_ported_scripts.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
-    Use("torch", "_foreach_lerp_", "unit/builtin/test_recipe.py"),
+    Use("torch", "_foreach_lerp_", "unit/state/optimizers/test_step_gain.py"),
     Use("Module.state_dict", "_metadata", "unit/models/test_saved_weights.py"),
     Use("torch", "_C _current_graph_task_id _current_autograd_node", GRADIENT_TESTS),
     Use("Variable", "_execution_engine", GRADIENT_TESTS),
