@@ -14,7 +14,7 @@
     captured    the models that the trainer's CUDA graphs give, compared with those of eager steps
     state       the time of the blocking copies to which rounds fall back, and images per second of augmented batches
     gradients   the GPU's time to quantize gradients and to apply their mean, and whether the CPU decodes the same bits
-    costs       what `ray-gossip plan` measures on this GPU
+    costs       the time to encode and apply a round, as `ray-gossip plan` measures it on this GPU
 
 Checks: the means are right, the references are equal, shared memory is pinned, no round falls back to the CPU,
 no step waits for the GPU, the short trainings end with the same loss, captured steps give the eager model, and the run
@@ -44,7 +44,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -62,7 +62,7 @@ from support.training import build_model
 import ray_gossip
 from ray_gossip import data
 from ray_gossip.builtin.trainer import Trainer
-from ray_gossip.cli.plan.costs import measure_costs
+from ray_gossip.cli.plan.costs import Costs
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.loading import load
 from ray_gossip.config.schema import Config, parse
@@ -75,6 +75,7 @@ from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import network_process_name
 from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.codec.formats import choose_low_rank
 from ray_gossip.swarm.codec.gradient_codec import GradientCodec
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
@@ -651,15 +652,21 @@ def captured_steps(size: Size, device: torch.device, failures: list[str]) -> dic
 
 
 def costs_for_plan() -> dict[str, float]:
-    costs = {
-        name: each for name, each in asdict(measure_costs(GossipConfig(), has_gpu=True)).items() if name != "source"
+    """Returns the milliseconds of each kind of round, for a model of the size of GPT-2."""
+    shapes = [(768, 3072)] * 53
+    num_values = sum(map(math.prod, shapes))
+    layout = BlockLayout(num_values, num_values, tensor_shapes=shapes)
+    formats = {
+        "4 bits": layout.whole_format(4),
+        "8 bits": layout.whole_format(8),
+        "low rank": choose_low_rank(GossipConfig(), layout, budget=0.25, side=0),
+        "gradients": layout.whole_format(8, "gradients"),
     }
-    print_table(
-        "ns for each round, for each parameter at four bits, and for each byte",
-        ["round", "low rank", "scan", "quantize and apply", "direction", "mean", "AES and TCP", "chunk"],
-        [[1e9 * each for each in costs.values()]],
-    )
-    return costs
+
+    costs = Costs(GossipConfig(), shapes, has_gpu=True)
+    times_ms = {name: 1000 * costs.work_s(format, num_values) for name, format in formats.items()}
+    print_table(f"ms to encode and apply a round, {costs.source}", [*times_ms], [[*times_ms.values()]])
+    return times_ms
 
 
 def main() -> int:

@@ -174,7 +174,8 @@ def handle_doctor(options: Namespace, stop: GracefulStop) -> int:
 
 def handle_plan(options: Namespace, _: GracefulStop) -> int:
     require_torch("plan")
-    from ray_gossip.cli.plan import prediction, report
+    from ray_gossip.cli.plan import report
+    from ray_gossip.cli.plan.conditions import Conditions, build_averaged_state, describe_peer
     from ray_gossip.cli.status import latest_run_dir
     from ray_gossip.telemetry.run_log import dump_json
 
@@ -200,9 +201,9 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
         config = load_config(options.config, needs_secrets=False)
         num_peers = options.peers or config.swarm.num_peers
         report.check_can_predict(config, num_peers)
-        averaged = None if options.parameters else prediction.build_averaged_state(config)
+        averaged = None if options.parameters else build_averaged_state(config)
         default_per_node = LOCAL_PEERS_PER_NODE if config.gossip.schedule == "local" else 1
-        conditions = prediction.Conditions(
+        conditions = Conditions(
             num_peers=num_peers,
             step_s=(options.step_ms or STEP_MS) / 1000,
             bytes_per_s=bytes_per_s,
@@ -210,8 +211,6 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
             state_bytes=4 * (options.parameters if averaged is None else averaged.size),
             peers_per_node=options.peers_per_node or default_per_node,
         )
-        from ray_gossip.cli.plan.costs import describe_peer  # loads torch
-
         conditions = describe_peer(config, conditions, is_sharded=options.sharded, averaged=averaged)
         result = report.print_plan(config, conditions, plot=options.plot, stream=stream)
     if options.json:

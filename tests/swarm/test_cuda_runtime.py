@@ -22,18 +22,18 @@ from benchmarks.support.lone_rounds import (
     count_round,
 )
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
-from ray_gossip.cli.plan.costs import measure_costs
+from ray_gossip.cli.plan.costs import Costs
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.loading import load
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
 from ray_gossip.state.tensors.device import advise_without_bfloat16
 from ray_gossip.state.tensors.host_link import MemoryCheck
-from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
 from ray_gossip.swarm.codec.device_kernels import DeviceKernels
+from ray_gossip.swarm.codec.formats import choose_low_rank
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.planning import RoundConditions
-from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, dequantize, quantize
 from ray_gossip.swarm.codec.round_memory import low_rank_memory_bytes, workspace_bytes
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.gradients.buffers import BufferBroadcast
@@ -218,14 +218,42 @@ def check_costs_are_measured():
     with pytest.MonkeyPatch.context() as patch:  # torch 2.4 refuses a device without an index
         patch.setattr(torch.cuda, "mem_get_info", lambda index: mem_get_info(int(index)))
         MemoryCheck().require(torch.device("cuda"), lasting_bytes=0, passing_bytes=0)
-        costs = measure_costs(GossipConfig(), has_gpu=True, averaged=ModelState(make_model()))
-    assert costs.source == "measured here, on cuda (No GPU)"
-    assert cuda_runtime.read_counts().pinned_bytes == 0
+        shapes = [(128, 128)] * 4
+        costs = Costs(GossipConfig(), shapes, has_gpu=True)
+        layout = BlockLayout(2**16, 2**16, tensor_shapes=shapes)
+        low_rank = choose_low_rank(GossipConfig(), layout, budget=0.5, side=0)
+        costs.work_s(layout.whole_format(2), layout.size)
+        cached_bytes = cuda_runtime.read_counts().pinned_bytes  # torch keeps the buffer of a table of addresses
+
+        for format in (layout.whole_format(4), layout.whole_format(8, "gradients"), low_rank):
+            before = cuda_runtime.read_counts()
+            assert costs.work_s(format, layout.size) > 0
+            assert cuda_runtime.read_counts().since(before).kernels > 0
+    assert costs.source.startswith("measured here, on cuda (No GPU); its rounds use torch instead of the faster Triton")
+    assert cuda_runtime.read_counts().pinned_bytes == cached_bytes
 
 
 @pytest.mark.slow
 def test_plan_measures_on_the_device_and_unpins_its_memory(on_cuda):
     on_cuda(check_costs_are_measured)
+
+
+def list_kernels_that_plan_times():
+    launched = set()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DeviceKernels, "_run_programs", lambda _, kernel, *__: launched.add(kernel.__name__))
+        patch.setattr("ray_gossip.swarm.link.exchange.load_kernels", lambda *given, **_: DeviceKernels(*given))
+        costs = Costs(GossipConfig(), [(256, 256)], has_gpu=True)
+        layout = BlockLayout(2**16, 2**16)
+        for format in (layout.whole_format(4), layout.whole_format(8, "gradients")):
+            costs.work_s(format, layout.size)
+    return launched, costs.source
+
+
+def test_plan_times_the_triton_kernels(on_cuda):
+    launched, source = on_cuda(list_kernels_that_plan_times)
+    assert launched == {"encode", "summarize", "apply", "encode_gradients", "decode_gradients"}
+    assert source == "measured here, on cuda (No GPU)"
 
 
 def count_launches(build, form):

@@ -1,258 +1,190 @@
-"""Measures on this machine what a round costs a peer, with the code that rounds run. It loads torch."""
+"""Times on this machine what a round costs a peer, with the code that peers run."""
 
 from __future__ import annotations
 
+import functools
+import gc
 import math
-import socket
-import threading
 import time
-import timeit
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 import torch
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ray_gossip.cli.plan.prediction import Conditions, Costs
+from ray_gossip.cli.plan.lone_codec import LoneWeightExchange, prepare_gradient_round
 from ray_gossip.config.gossip import GossipConfig
-from ray_gossip.config.schema import Config
-from ray_gossip.errors import ConfigError
-from ray_gossip.mixing.bit_budget import ENOUGH_BITS, LOW_RANK_BITS, MAX_STRIPES
-from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
-from ray_gossip.state.loop_state import LoopState
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import Notice
 from ray_gossip.state.tensors.device import CPU, describe_device, standalone_device
-from ray_gossip.state.tensors.host_link import DeviceLink, HostLink
-from ray_gossip.state.tensors.model_state import ModelState
-from ray_gossip.state.tensors.named_tensors import iter_named_tensors
-from ray_gossip.state.training_state import StateShape
-from ray_gossip.swarm.codec.codec import Codec
-from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.kernel_cache import CACHE
-from ray_gossip.swarm.codec.planning import RoundConditions
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, quantize, values_at_a_time
-from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.codec.slice_mean import MeanTask, average
-from ray_gossip.swarm.link.shared_memory import SharedBuffers
+from ray_gossip.swarm.codec.kernels import BLOCK
+from ray_gossip.swarm.codec.quantization import BlockLayout, block_bytes
+from ray_gossip.swarm.protocol.round_plan import MessageFormat, RoundKind
 
-_CPU_VALUES, _GPU_VALUES = 2**22, 2**27  # more than a cache holds
-_NUM_TRIES, _NUM_SHORT_TRIES = 3, 30
-_MESSAGE_BYTES, _NUM_MESSAGES = 2**21, 8
+# Of a larger model, only a part is timed. These are more than a cache holds.
+_MAX_CPU_VALUES = 2**23
+_MAX_GPU_VALUES = 2**27
 
-# From the short loops that are timed here to real all-reduces, as fitted to `benchmarks/data_thread.py`:
-_ALLREDUCE_SLOWDOWN = 1.75  # their data is not in the cache, and their threads compete
-_CHUNK_COST_BYTES = 2**17  # the calls for a chunk take as long as moving this many bytes
+_GROUP_SIZE = 4
+_SMALL_MESSAGE_VALUES = 2**14  # only the calls count
+_LARGE_MESSAGE_BITS = 2**25
 
-# Without a GPU to measure: the bytes that the operations of a round read and write for each parameter, and usual rates
-# of an A100's memory and of PCIe 4.
-_GPU_BYTES_PER_S, _PCIE_BYTES_PER_S = 1.5e12, 25e9
-_GPU_FLOPS = 10e12  # half of its peak in float32
-_SCAN_BYTES = 36
-_SEND_BYTES, _FLOAT_SEND_BYTES = 96, 24
-_LAUNCH_S = 12e-6  # what a launch adds to the same call on the CPU
-_LAUNCHES, _LOW_RANK_LAUNCHES = 45, 65  # of a chunk, and further with low rank: `benchmarks/large_models.py launches`
-
-# From the timed calls for a GPU to the training thread of a real peer, as fitted to `benchmarks/plan_check_gpu.py`:
-_CALLS_SLOWDOWN = 3.0  # a step has emptied the caches, and the thread also talks to the network process
+_MIN_TRIES = 2
+_MIN_TIMED_S = 0.1
 
 
-def describe_peer(
-    config: Config, conditions: Conditions, *, is_sharded: bool = False, averaged: ModelState | None = None
-) -> Conditions:
-    """Returns the conditions with what the config says about a peer, and with the costs of its rounds.
+class _GpuTime(NamedTuple):
+    """A line through the times of rounds of four bits with 11, 124 and 1,000 million parameters."""
 
-    Args:
-        averaged: see `measure_costs`.
-
-    Raises:
-        ConfigError: a sharded peer would have one rank.
-    """
-    if is_sharded and config.processes_per_peer == 1:
-        raise ConfigError("--sharded needs several ranks: set swarm.gpus_per_peer, or swarm.processes_per_peer")
-    if is_sharded and config.gossip.averages_gradients:
-        raise ConfigError("gossip.average=gradients does not work with a sharded model: leave it or --sharded out")
-    has_gpu = config.swarm.gpus_per_peer > 0
-    optimizer_bytes, compact_optimizer_bytes = _optimizer_bytes(config)
-    return replace(
-        conditions,
-        has_adam=assumes_adam(config),
-        optimizer_bytes=optimizer_bytes,
-        compact_optimizer_bytes=compact_optimizer_bytes,
-        has_skewed_shards=config.has_skewed_shards,
-        has_gpu=has_gpu,
-        num_cores=max(1, config.swarm.cpus_per_peer),
-        num_shards=config.processes_per_peer if is_sharded else 1,
-        tensor_shapes=() if averaged is None else StateShape.from_model_state(averaged).tensor_shapes,
-        costs=measure_costs(config.gossip, has_gpu=has_gpu, averaged=averaged),
-    )
+    fixed_s: float
+    parameter_s: float
 
 
-def assumes_adam(config: Config) -> bool:
-    """Returns whether the optimizer's steps get a gain. One that the user's code builds counts as Adam."""
-    names = (None, *NORMALIZING_OPTIMIZERS, *config.gossip.normalized_optimizers)
-    return config.train.loop is not None or config.optimizer.name in names
+# Measured on one NVIDIA H200; docs/plan.md lists the times.
+_H200_KERNELS = _GpuTime(0.0, 6.6e-12)  # without the copies of the message and the answer
+_H200_COPY_BYTES_PER_S = 55e9
+_H200_TORCH = _GpuTime(1.7e-3, 84e-12)  # with the copies
+_H200_LOW_RANK = _GpuTime(4.7e-3, 16e-12)  # the same
 
 
-def _optimizer_bytes(config: Config) -> tuple[int, int]:
-    """Returns the usual bytes of the optimizer's state for each parameter: whole, and in a compact export."""
-    name = config.optimizer.name
-    if config.train.loop is not None or name in (None, "Adam", "AdamW"):
-        return 8, 2
+class AllReduceCost(NamedTuple):
+    """The processor time that an all-reduce takes a peer, in all its threads."""
 
-    num_tensors = {"SGD": 0, "Adafactor": 0, "Adagrad": 1, "ASGD": 1, "Muon": 1, "RMSprop": 1}.get(name, 2)
-    if name in ("SGD", "RMSprop") and config.optimizer.momentum:
-        num_tensors += 1
-    return 4 * num_tensors, 4 * num_tensors
+    groupmate_s: float  # for each groupmate, whatever the size of the message
+    byte_s: float  # for each byte of its message. Larger groups send more of it, but round less of the mean
 
 
-def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState | None = None) -> Costs:
-    """Returns the costs at the usual bits of these settings. It takes a second, and more if it compiles the kernels.
+class Costs:
+    """Times each kind of round when it is first asked for it.
 
     Args:
-        averaged: the state of the config's model, which is of no use afterwards. None: a model of one tensor.
+        shapes: of the model's parameters.
     """
-    bits = ENOUGH_BITS if gossip.is_quantized and gossip.compression == "auto" else gossip.bits
-    device = standalone_device() if has_gpu else CPU
-    remark = "" if CACHE.wait() else f", without the fused kernels ({CACHE.failure or 'they are still compiling'})"
-    num_chunks = 1 if averaged is None else math.ceil(averaged.size / values_at_a_time(torch.device("cuda")))
-    miniature = _build_vector(1, device) if averaged is None else _shrink(averaged, device)
-    fixed_s = _time_shortest(_prepare_round(miniature, bits, is_fused=not has_gpu), _NUM_SHORT_TRIES)
-    low_rank_s = _measure_low_rank_s(device)
-    if has_gpu:
-        num_timed_chunks = int(device != CPU)
-        fixed_s = _CALLS_SLOWDOWN * (fixed_s + (num_chunks - num_timed_chunks) * _LAUNCHES * _LAUNCH_S)
-        low_rank_s = _CALLS_SLOWDOWN * (low_rank_s + (1 - num_timed_chunks) * _LOW_RANK_LAUNCHES * _LAUNCH_S)
 
-    if has_gpu and device == CPU:
-        scan_s = _SCAN_BYTES / _GPU_BYTES_PER_S
-        send_s = (_FLOAT_SEND_BYTES if bits == 32 else _SEND_BYTES) / _GPU_BYTES_PER_S
-        send_s += 3 * bits / 8 / _PCIE_BYTES_PER_S  # the message goes to the host, and returns with the mean
-        direction_s = 6 / _GPU_FLOPS
-        source = "calculated for an A100, since this machine has no GPU; those of the host were measured here"
-    else:
-        size = _CPU_VALUES if device == CPU else _GPU_VALUES
-        whole_s, fragment_s = (
-            _time_shortest(_prepare_round(_build_vector(size, device), bits, num_fragments=count)) / size
-            for count in (1, MAX_STRIPES)
-        )
-        send_s = max(0.0, whole_s - fragment_s) / (1 - 1 / MAX_STRIPES)
-        scan_s = max(0.0, whole_s - send_s)
-        direction_s = _measure_direction_s(device)
-        source = f"measured here, on {'one core' if device == CPU else describe_device(device)}"
-    mean_s, byte_s = _measure_mean_s(bits), _measure_byte_s()
-    return Costs(
-        fixed_s=fixed_s,
-        low_rank_s=low_rank_s,
-        scan_s=scan_s,
-        send_s=send_s,
-        direction_s=direction_s,
-        mean_s=_ALLREDUCE_SLOWDOWN * mean_s,
-        byte_s=_ALLREDUCE_SLOWDOWN * byte_s,
-        chunk_s=_CHUNK_COST_BYTES * byte_s,
-        source=source + remark,
-    )
+    def __init__(
+        self, gossip: GossipConfig, shapes: Sequence[tuple[int, ...]], *, has_gpu: bool, is_sharded: bool = False
+    ) -> None:
+        self._gossip = GossipConfig() if gossip.averages_gradients else gossip  # of the rounds with weights
+        self._shapes = shapes
+        self._is_sharded = is_sharded
+        self._device = standalone_device() if has_gpu else CPU
+        self._lacks_gpu = has_gpu and self._device == CPU
+        self._has_cpu_kernels = CACHE.wait()
+        self._notices: list[Notice] = []  # such as that a GPU cannot run the kernels
+        self._notifier = Notifier(self._notices.append)
 
+        # A plan asks for the same rounds many times.
+        self._value_s: dict[object, float] = {}
+        self._time_allreduce = functools.cache(_time_allreduce)
 
-def _build_vector(size: int, device: torch.device) -> torch.nn.Module:
-    return torch.nn.ParameterList([torch.rand(size, dtype=torch.float32, device=device)])
+    @property
+    def source(self) -> str:
+        """Says where the costs so far come from, and why they may be higher than usual."""
+        if self._lacks_gpu:
+            where = "measured on an NVIDIA H200, since this machine has no GPU; those of the host were measured here"
+        elif self._device == CPU:
+            where = "measured here, on one core"
+        else:
+            where = f"measured here, on {describe_device(self._device)}"
 
+        if not self._has_cpu_kernels:
+            where += f", without the fused kernels ({CACHE.failure or 'they are still compiling'})"
+        remarks = dict.fromkeys(notice.text for notice in self._notices)
+        return "; ".join([where, *remarks])
 
-def _shrink(averaged: ModelState, device: torch.device) -> torch.nn.Module:
-    """Returns the model with two values in each averaged tensor. A round then takes only its calls, and no memory."""
-    names = set(averaged.averaged_names())
-    for found in iter_named_tensors(averaged.model):
-        if found.name in names:
-            found.tensor.data = torch.ones(2, dtype=found.tensor.dtype, device=device)
-    return averaged.model
+    def work_s(self, format: MessageFormat, num_values: float) -> float:
+        """Returns the seconds to encode and to apply a round, for a rank that holds so many values."""
+        if self._lacks_gpu:
+            return self._h200_work_s(format, num_values)
 
+        key = format.kind, format.bits, format.share, format.rank
+        if key not in self._value_s:
+            self._value_s[key] = self._time_codec(format)
+            gc.collect()  # an exchange has reference cycles, and a GPU may have no room for the next one
+        return num_values * self._value_s[key]
 
-def _prepare_round(
-    model: torch.nn.Module, bits: int, *, num_fragments: int = 1, rank: int = 0, is_fused: bool = True
-) -> Callable[[], None]:
-    """Returns a function that encodes and applies a round, and waits for the device."""
-    compression = "none" if bits == 32 else f"{bits}bit"
-    options = {"compression": compression, "fragments": num_fragments, "low_rank": rank or False}
-    gossip = GossipConfig.model_validate(options)
-    state = LoopState(model, averaged := ModelState(model))
-    memory, device = SharedBuffers(averaged.size, len(averaged.checked_parameters)), state.parameters[0].device
-    link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial)
-    layout = BlockLayout.from_shape(StateShape.from_model_state(averaged), num_fragments)
-    codec = FusedCodec(gossip, layout) if is_fused else Codec(gossip, layout)
-    codec.start(memory.snapshot, num_axes=int(gossip.is_quantized), is_shared=True)
-    codec.move_to(link)
+    def allreduce(self, format: MessageFormat, *, remote_share: float) -> AllReduceCost:
+        """Returns the cost if this share of the groupmates is on other nodes. The others share memory with the peer."""
+        groupmate_s = 0.0
+        byte_s = 0.0
+        for shares_memory, weight in ((False, remote_share), (True, 1 - remote_share)):
+            if weight:
+                cost = self._time_allreduce(format.kind, format.bits, format.is_low_rank, shares_memory)
+                groupmate_s += weight * cost.groupmate_s
+                byte_s += weight * cost.byte_s
+        return AllReduceCost(groupmate_s, byte_s)
 
-    def run_round() -> None:
-        with averaged.between_steps:
-            plan = codec.planner.choose(0, RoundConditions(is_sampled=False))
-            codec.encode(state, memory.message)
-            codec.end_round(RoundResult(round=0, outcome="averaged", plan=plan), state, memory.message)
-        link.mark_queued_work()()
+    def _h200_work_s(self, format: MessageFormat, num_values: float) -> float:
+        has_outer_momentum = self._gossip.outer != "none" and format.kind != "gradients"
+        copies_s = 0.0
+        if format.is_low_rank:
+            measured = _H200_LOW_RANK
+        elif self._is_sharded or has_outer_momentum:  # the kernels cover neither
+            measured = _H200_TORCH
+        else:
+            measured = _H200_KERNELS
+            message_bytes = format.share * num_values * block_bytes(format.bits) / BLOCK
+            copies_s = 2 * message_bytes / _H200_COPY_BYTES_PER_S
+        return measured.fixed_s + num_values * measured.parameter_s + copies_s
 
-    return run_round
+    def _time_codec(self, format: MessageFormat) -> float:
+        """Returns the seconds of such a round for each value of the model."""
+        max_values = _MAX_CPU_VALUES if self._device == CPU else _MAX_GPU_VALUES
+        shapes = _sample_shapes(self._shapes, max_values)
+        model = torch.nn.ParameterList(torch.randn(shape, dtype=torch.float32, device=self._device) for shape in shapes)
 
-
-def _measure_low_rank_s(device: torch.device) -> float:
-    """Returns what low rank adds to a round of a model so small that only the calls count."""
-    model = torch.nn.ParameterList(torch.rand(BLOCK, size * BLOCK, device=device) for size in (2, 3, 4)).float()
-    whole_s, low_rank_s = (
-        _time_shortest(_prepare_round(model, LOW_RANK_BITS, rank=rank, is_fused=False), _NUM_SHORT_TRIES)
-        for rank in (0, 1)
-    )
-    return max(0.0, low_rank_s - whole_s)
+        if format.kind == "gradients":
+            run_round = prepare_gradient_round(model, format.bits, self._notifier)
+        else:
+            exchange = LoneWeightExchange(self._gossip, model, format, self._notifier, is_sharded=self._is_sharded)
+            run_round = exchange.run_round
+        return _time_shortest(run_round, time.perf_counter) / sum(map(math.prod, shapes))
 
 
-def _measure_direction_s(device: torch.device) -> float:
-    rank, width = 32, 1024 if device == CPU else 8192
-    matrix = torch.ones(width, width, dtype=torch.float32, device=device)
+def _time_allreduce(kind: RoundKind, bits: int, is_low_rank: bool, shares_memory: bool) -> AllReduceCost:
+    """Returns the line through the processor times of a small and a large all-reduce."""
+    from ray_gossip.cli.plan.lone_group import Member, connect_group  # loads hivemind, which a codec does not need
 
-    def multiply() -> None:
-        torch.mm(matrix[:rank], matrix)
-        torch.get_device_module(device).synchronize(device)
+    def time_member(num_values: int) -> tuple[float, int]:
+        layout = BlockLayout(num_values, num_values)
+        format = layout.whole_format(bits, kind)._replace(is_low_rank=is_low_rank)
+        with (
+            connect_group(_GROUP_SIZE, layout, format, shares_memory=shares_memory) as members,
+            ThreadPoolExecutor(_GROUP_SIZE) as threads,
+        ):
+            group_s = _time_shortest(lambda: list(threads.map(Member.run_allreduce, members)), time.process_time)
+        return group_s / _GROUP_SIZE, layout.blocks_bytes(format)
 
-    return 3 * _time_shortest(multiply) / rank / matrix.numel()
-
-
-def _measure_mean_s(bits: int) -> float:
-    """Returns the seconds for the mean of a slice in a group of four, for each parameter of the model."""
-    values = torch.randn(_CPU_VALUES, dtype=torch.float32).view(4, -1, MAX_STRIPES, BLOCK)
-    blocks = torch.empty(*values.shape[:-1], block_bytes(bits), dtype=torch.uint8)
-    quantize(values, bits, out=blocks)
-    parts, answer = [each.view(-1).numpy().data for each in blocks], blocks[0].clone().numpy()
-    task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=[(slice(0, MAX_STRIPES), slice(0, MAX_STRIPES))])
-    if bits < 32:
-        task = task._replace(residual=values[0].zero_().numpy())
-    return _time_shortest(lambda: average(task, parts, answer)) / _CPU_VALUES
+    small_s, small_bytes = time_member(_SMALL_MESSAGE_VALUES)
+    large_s, large_bytes = time_member(_LARGE_MESSAGE_BITS // max(4, bits))
+    return AllReduceCost(small_s / (_GROUP_SIZE - 1), (large_s - small_s) / (large_bytes - small_bytes))
 
 
-def _time_shortest(work: Callable[[], object], num_tries: int = _NUM_TRIES) -> float:
-    """Returns the seconds of the fastest try on one core."""
+def _sample_shapes(shapes: Sequence[tuple[int, ...]], max_values: int) -> list[tuple[int, ...]]:
+    """Returns some shapes of each size, with about `max_values` values in all, or all shapes of a smaller model."""
+    stride = math.ceil(sum(map(math.prod, shapes)) / max_values)
+    sample = []
+    for shape in sorted(shapes, key=math.prod, reverse=True)[::stride]:
+        if math.prod(shape) > max_values:
+            num_rows = max(1, max_values // math.prod(shape[1:]))
+            sample.append((num_rows, *shape[1:]))
+        else:
+            sample.append(shape)
+    return sample
+
+
+def _time_shortest(work: Callable[[], object], clock: Callable[[], float]) -> float:
+    """Returns the seconds of the fastest try, in which torch uses one core. Load only ever adds time."""
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        return min(timeit.repeat(work, number=1, repeat=num_tries))
+        work()  # allocates the memory, and compiles the kernels
+        durations_s: list[float] = []
+        while len(durations_s) < _MIN_TRIES or sum(durations_s) < _MIN_TIMED_S:
+            started_s = clock()
+            work()
+            durations_s.append(clock() - started_s)
     finally:
         torch.set_num_threads(num_threads)
-
-
-def _measure_byte_s() -> float:
-    cipher, nonce, source, plain = AESGCM(bytes(16)), bytes(12), bytes(_MESSAGE_BYTES), bytearray(_MESSAGE_BYTES)
-    sent, received, seconds = bytearray(_MESSAGE_BYTES + 16), bytearray(_MESSAGE_BYTES + 16), []
-
-    def send(connection: socket.socket) -> None:
-        for _ in range(_NUM_MESSAGES):
-            cipher.encrypt_into(nonce, source, None, sent)
-            connection.sendall(sent)
-
-    with (
-        socket.create_server(("127.0.0.1", 0)) as server,
-        socket.create_connection(server.getsockname()) as sender,
-        server.accept()[0] as receiver,
-    ):
-        for _ in range(_NUM_TRIES):
-            started, thread = time.process_time(), threading.Thread(target=send, args=[sender])
-            thread.start()
-            for _ in range(_NUM_MESSAGES):
-                receiver.recv_into(received, len(received), socket.MSG_WAITALL)
-                cipher.decrypt_into(nonce, received, None, plain)
-            thread.join()
-            seconds.append(time.process_time() - started)
-    return min(seconds) / (_NUM_MESSAGES * _MESSAGE_BYTES)
+    return min(durations_s)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median, median_low, stdev
 
-from ray_gossip.cli.plan.prediction import Conditions
+from ray_gossip.cli.plan.conditions import Conditions
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import peer_indices_in_causes
 from ray_gossip.events.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport, RoundSummary

@@ -8,8 +8,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
+from ray_gossip.cli.plan.conditions import Conditions, describe_peer, parameter_shapes
+from ray_gossip.cli.plan.costs import Costs
 from ray_gossip.cli.plan.measurement import measure_run
-from ray_gossip.cli.plan.prediction import MIN_ROUND_S, Conditions, Prediction, predict
+from ray_gossip.cli.plan.prediction import Prediction, predict
+from ray_gossip.cli.plan.rounds import MIN_ROUND_S
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.schema import Config
 from ray_gossip.config.unused_settings import unused_setting_notices
@@ -53,7 +56,9 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     gossip = config.gossip
     if plot is not None:
         _check_plot_path(plot)  # before the slow simulation
-    yours = predict(gossip, _largest_group_size(config, conditions), conditions)
+    costs = _prepare_costs(config, conditions)
+    yours = predict(config, gossip, _largest_group_size(config, conditions), conditions, costs=costs)
+
     possible = range(gossip.resolved_min_group_size, conditions.num_peers)
     sizes = [size for size in _GROUP_SIZES if size in possible and (size != yours.group_size or gossip.groups)]
     grouped = gossip.model_copy(update={"schedule": "grid"} if gossip.schedule == "all" else {"groups": None})
@@ -63,10 +68,10 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
         sizes = sorted({*sizes, min(grouped.group_size, conditions.num_peers)})
     elif conditions.num_shards == 1:
         of_model = dataclasses.replace(conditions, state_bytes=conditions.state_bytes / (1 + gossip.average_momentum))
-        gradients = predict(GossipConfig(average="gradients"), conditions.num_peers, of_model)
-    others = [predict(grouped, size, conditions) for size in sizes]
+        gradients = predict(config, GossipConfig(average="gradients"), conditions.num_peers, of_model, costs=costs)
+    others = [predict(config, grouped, size, conditions, costs=costs) for size in sizes]
     columns = sorted([yours, *others], key=lambda each: each.group_size)
-    per_node = _predict_peer_per_node(config, conditions)
+    per_node = _predict_peer_per_node(config, conditions, costs)
 
     warnings = list(_warning_lines(config, yours, conditions))
     notes = list(_note_lines(gossip, yours, conditions))
@@ -81,20 +86,28 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     if gradients is not yours:
         columns.append(gradients)
     stream.write(f"{answer}\n{_describe_speedup(yours)}\n")
-    _print_predictions(columns if per_node is None else [*columns, per_node], yours, conditions, stream)
+    if per_node is not None:
+        columns.append(per_node)
+    _print_assumptions(conditions, costs, stream)
+    _print_predictions(columns, yours, conditions, stream)
     if plot is not None:
         stream.write(f"saved the plot to {to_masked_printable_line(str(plot))}\n")
     for label, lines in (("note", notes), ("warning", warnings)):  # the last lines are the ones that users see
         stream.write("".join(f"\n{label}: {line}\n" for line in lines))
     return {
         "answer": answer,
-        "conditions": dataclasses.asdict(conditions),
+        "conditions": dataclasses.asdict(conditions) | {"costs": {"source": costs.source}},
         "yours": dataclasses.asdict(yours),
         "others": [dataclasses.asdict(each) for each in others],
         "gradients": dataclasses.asdict(gradients) if gradients.average == "gradients" else None,
         "peer_per_node": None if per_node is None else dataclasses.asdict(per_node),
         "advice": [*warnings, *notes],
     }
+
+
+def _prepare_costs(config: Config, conditions: Conditions) -> Costs:
+    shapes = parameter_shapes(conditions, math.ceil(conditions.state_bytes / 4))
+    return Costs(config.gossip, shapes, has_gpu=conditions.has_gpu, is_sharded=conditions.num_shards > 1)
 
 
 def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction], conditions: Conditions) -> str:
@@ -144,7 +157,7 @@ def _converges(prediction: Prediction) -> bool:
     return math.isfinite(prediction.mixing.fresh.distance)
 
 
-def _predict_peer_per_node(config: Config, conditions: Conditions) -> Prediction | None:
+def _predict_peer_per_node(config: Config, conditions: Conditions, costs: Costs) -> Prediction | None:
     """Returns the prediction if the peers of each node became the ranks of one peer, or None if they cannot."""
     per_node = conditions.peers_per_node
     if not can_merge_peers(config, num_peers=conditions.num_peers, peers_per_node=per_node):
@@ -161,7 +174,7 @@ def _predict_peer_per_node(config: Config, conditions: Conditions) -> Prediction
     gossip = config.gossip
     if gossip.schedule == "local":
         gossip = gossip.model_copy(update={"schedule": "grid"})
-    return predict(gossip, _largest_group_size(config, merged), merged)
+    return predict(config, gossip, _largest_group_size(config, merged), merged, costs=costs)
 
 
 def compare_run_with_plan(
@@ -180,10 +193,11 @@ def compare_run_with_plan(
     actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
     check_can_predict(config, actual.there.num_peers)
     group_size = _largest_group_size(config, actual.there)
-    from ray_gossip.cli.plan.costs import describe_peer  # loads torch
 
     conditions = describe_peer(config, actual.there, is_sharded=is_sharded)
-    planned = predict(config.gossip, group_size, conditions, compression=actual.compression)
+    costs = _prepare_costs(config, conditions)
+    planned = predict(config, config.gossip, group_size, conditions, costs=costs, compression=actual.compression)
+
     # The cost of a lost peer depends on the duration of rounds, which varies by machine, so it uses the measured one.
     hit = min(1.0, actual.round_s / actual.interval_s)  # probability that a peer is lost during a round
     lost = planned.mixing.num_groupmates * actual.num_lost * hit
@@ -320,7 +334,7 @@ def _seconds_to_steps(seconds: float, conditions: Conditions) -> int:
     return math.ceil(seconds / conditions.step_s)
 
 
-def _print_predictions(columns: list[Prediction], yours: Prediction, conditions: Conditions, stream: TextIO) -> None:
+def _print_assumptions(conditions: Conditions, costs: Costs, stream: TextIO) -> None:
     lifetime = (
         "no peer is ever lost"
         if math.isinf(conditions.lifetime_s)
@@ -333,8 +347,11 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         f"{_format_rounded_number(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}"
         f", and the optimizer is {'' if conditions.has_adam else 'not '}of Adam's kind (optimizer.name).\n"
         f"{_describe_nodes(conditions)} (--peers-per-node).\n"
-        f"A peer has {_describe_processors(conditions)}. The costs of a round were {conditions.costs.source}.\n\n"
+        f"A peer has {_describe_processors(conditions)}. The costs of a round were {costs.source}.\n\n"
     )
+
+
+def _print_predictions(columns: list[Prediction], yours: Prediction, conditions: Conditions, stream: TextIO) -> None:
     has_peer_per_node = columns[-1].num_peers != yours.num_peers
     has_other_schedule = len({each.schedule for each in columns if each.average == "weights"}) > 1
     rows = {
@@ -351,7 +368,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
         "MB on a link per round": [_format_rounded_number(each.link_bytes / 1e6) for each in columns],
         "DDP's MB on a link per step": [_format_rounded_number(each.ddp_link_bytes / 1e6) for each in columns],
-        "seconds to encode and apply": [f"{each.work_s:,.3f}" for each in columns],
+        "seconds to encode and apply": [f"{each.work_s:,.4f}" for each in columns],
         "seconds per round": [f"{each.round_s:,.3f}" for each in columns],
         "seconds between rounds": [f"{each.interval_s:,.3f}" for each in columns],
         "local steps between rounds": [f"{each.steps_between:,.0f}" for each in columns],

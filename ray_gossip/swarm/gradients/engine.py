@@ -422,7 +422,7 @@ class GradientEngine(PeerEngine):
     # ---- from joining to leaving ------------------------------------------------------------------------------------
 
     def attach(self, state: TrainingState) -> None:
-        self.exchange = GradientExchange(self.gossip, self.network, state)
+        self.exchange = GradientExchange(self.gossip, state, self.network.shape, self.network.memory, self._notifier)
         self.snapshot.attach(state)
         self.network.update_record(process=f"{self._script.id} {os.getpid()}")
 

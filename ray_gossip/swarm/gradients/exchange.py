@@ -8,12 +8,12 @@ from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.gradients import GradientKind
 from ray_gossip.state.tensors.device import profiled
-from ray_gossip.state.training_state import TrainingState
+from ray_gossip.state.training_state import StateShape, TrainingState
 from ray_gossip.swarm.codec.gradient_codec import GradientCodec
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, workspace_bytes
 from ray_gossip.swarm.link.exchange import Exchange
-from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.swarm.protocol.round_plan import MessageFormat
 
 _MAX_FIRST_ROUNDS = 16  # a loop may update its parameters without an optimizer
@@ -22,10 +22,12 @@ _MAX_FIRST_ROUNDS = 16  # a loop may update its parameters without an optimizer
 class GradientExchange(Exchange):
     """Only rank 0 has one. Until an optimizer has allocated its state, rounds compute on the CPU."""
 
-    def __init__(self, gossip: GossipConfig, network: NetworkClient, state: TrainingState) -> None:
-        super().__init__(gossip, network.memory, Notifier(network.notices.append))
+    def __init__(
+        self, gossip: GossipConfig, state: TrainingState, shape: StateShape, memory: SharedBuffers, notifier: Notifier
+    ) -> None:
+        super().__init__(gossip, memory, notifier)
         self._state = state
-        self.layout = BlockLayout.from_shape(network.shape)
+        self.layout = BlockLayout.from_shape(shape)
         self.codec = GradientCodec(state.gradients, self.layout)
         self._num_first_rounds = 0
 

@@ -3,7 +3,7 @@
 import json
 import math
 import re
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 
 import numpy as np
@@ -11,9 +11,10 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.cli.plan import prediction
-from ray_gossip.cli.plan.costs import measure_costs
+from ray_gossip.cli.plan.conditions import Conditions
+from ray_gossip.cli.plan.costs import AllReduceCost, Costs
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
-from ray_gossip.cli.plan.prediction import Conditions, Costs, predict
+from ray_gossip.cli.plan.rounds import MIN_ROUND_S
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.loading import load
 from ray_gossip.mixing import schedule
@@ -21,12 +22,35 @@ from ray_gossip.mixing.forecast import forecast
 from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.mixing.simulation import average_round
 from ray_gossip.mixing.spread import squared_spread
+from ray_gossip.swarm.codec.formats import choose_low_rank
+from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.run_log import RunLog
 from tests.unit.mixing.closed_form import contraction, steady_spread
 from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
 OWN_MODEL = ("--parameters", "1e6")
+PADDED_MILLION = 489 * 32 * 64  # a message holds whole rows of 32 blocks
+
+
+@dataclass(frozen=True)
+class GivenCosts:
+    """Stands for a machine whose speed the test knows."""
+
+    value_s: float = 0.0
+    groupmate_s: float = 0.0
+    byte_s: float = 0.0
+    source = "given"
+
+    def work_s(self, format, num_values):
+        return num_values * self.value_s
+
+    def allreduce(self, format, *, remote_share):
+        return AllReduceCost(self.groupmate_s, self.byte_s)
+
+
+def predict(gossip, group_size, conditions, *, overrides=("train.steps=100",), **costs):
+    return prediction.predict(load(overrides=overrides), gossip, group_size, conditions, costs=GivenCosts(**costs))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -34,7 +58,7 @@ def cache_forecasts():
     """Most plans here simulate the same swarms, with the same seed. They must not depend on this machine's speed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(prediction, "forecast", cache(forecast))
-        patch.setattr("ray_gossip.cli.plan.costs.measure_costs", lambda gossip, **_: Costs())
+        patch.setattr("ray_gossip.cli.plan.report.Costs", lambda *_, **__: GivenCosts())
         yield
 
 
@@ -141,24 +165,24 @@ def test_non_iid_data_increases_forecast_consensus_distance(schedule):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("8bit", 1 + 8.25 / 32)])
-def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, capsys):
+@pytest.mark.parametrize(("compression", "bits"), [("none", 32), ("8bit", 8.25)])
+def test_planned_traffic_counts_momentum_as_uncompressed(compression, bits, capsys):
     words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
-    assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
+    assert planned(capsys, *words)["yours"]["sent_bytes"] == 24_000 * bits / 8 + 4 * 23_946  # the parameters are padded
 
 
 @pytest.mark.thorough
 def test_plan_suggests_config_changes_for_slow_links(capsys):
     slow_link = (*OWN_MODEL, "--bandwidth", "10", "gossip.group_size=4", "--peers", "8")
     found = planned(capsys, *slow_link, "gossip.steps=20")
-    assert found["yours"]["round_s"] == pytest.approx(prediction.MIN_ROUND_S + 6e6 * 8 / 10e6)
+    assert found["yours"]["round_s"] == pytest.approx(MIN_ROUND_S + 6 * PADDED_MILLION * 8 / 10e6)
     assert found["yours"]["interval_s"] == found["yours"]["round_s"]
     # local steps wait for the round
     assert found["yours"]["steps_kept"] == pytest.approx(2 / found["yours"]["round_s"], rel=0.01)
     assert "set gossip.steps=auto, or set gossip.steps=97" in found["advice"][0]
     uncompressed = planned(capsys, *slow_link, "gossip.compression=none")
     assert uncompressed["advice"][:1] == [
-        "the mean arrives 49 local steps late, which costs accuracy: set gossip.compression=auto"
+        "the mean arrives 48 local steps late, which costs accuracy: set gossip.compression=auto"
     ]
     chosen = uncompressed["yours"]
     assert chosen["steps_kept"] == pytest.approx(1.0, rel=0.01), "peers choose an interval in which nobody waits"
@@ -261,7 +285,7 @@ def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits,
     )
     found = predict(GossipConfig(**gossip, low_rank=False), 2, conditions)
     assert (found.bits, found.fragment_share, found.steps_between) == pytest.approx((bits, share, steps))
-    assert found.sent_bytes == pytest.approx(1e6 * share * (4 if bits == 32 else bits / 8 + 2 / 64))
+    assert found.sent_bytes == pytest.approx(PADDED_MILLION * share * (4 if bits == 32 else bits / 8 + 2 / 64))
     if found.schedule == "grid":
         assert found.mixing.rounds_to_agree == round(2 / share)
 
@@ -311,23 +335,79 @@ def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
     assert plan["yours"]["host_bytes"] == (bytes_per_parameter + for_download) * 1e6
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("compression", ["auto", "2bit", "8bit", "none"])
-def test_costs_are_measured_for_every_width(compression):
-    costs = measure_costs(GossipConfig(compression=compression), has_gpu=False)
-    assert costs.source.startswith("measured here")
-    for seconds in (costs.scan_s + costs.send_s, costs.mean_s, costs.byte_s):
-        assert 1e-11 < seconds < 1e-6
+SHAPES = [(512, 512)] * 4
+LAYOUT = BlockLayout(2**20, 2**20, tensor_shapes=SHAPES)
+FORMATS = {
+    "4bit": LAYOUT.whole_format(4),
+    "fragment": LAYOUT.whole_format(2)._replace(num_stripes=4, share=1 / 8),
+    "float32": LAYOUT.whole_format(32, "weights"),
+    "low rank": choose_low_rank(GossipConfig(), LAYOUT, budget=0.25, side=0),
+    "gradients": LAYOUT.whole_format(8, "gradients"),
+}
 
 
 @pytest.mark.thorough
-def test_fixed_cost_is_measured_on_the_model_of_the_config():
-    resnet = prediction.build_averaged_state(
-        load(overrides=["data.name=cifar10", "data.root=unused", "model.name=resnet20"])
-    )
-    of_vector, of_resnet = (measure_costs(GossipConfig(), has_gpu=False, averaged=each) for each in (None, resnet))
-    assert of_resnet.fixed_s > 2 * of_vector.fixed_s
-    assert large_model(costs=Costs(fixed_s=0.003)).work_s == 0.003
+@pytest.mark.parametrize("name", FORMATS)
+def test_every_kind_of_round_is_timed_here(name):
+    costs = Costs(GossipConfig(), SHAPES, has_gpu=False)
+    assert 1e-11 < costs.work_s(FORMATS[name], 1) < 1e-6
+    for remote_share in (0, 1):
+        allreduce = costs.allreduce(FORMATS[name], remote_share=remote_share)
+        assert 1e-6 < allreduce.groupmate_s < 0.01
+        assert 1e-11 < allreduce.byte_s < 1e-6
+    assert costs.source == "measured here, on one core"
+
+
+@pytest.mark.thorough
+def test_rounds_without_kernels_take_longer():
+    def work_s(gossip, **options):
+        return Costs(gossip, SHAPES, has_gpu=False, **options).work_s(FORMATS["4bit"], LAYOUT.size)
+
+    with_kernels_s = work_s(GossipConfig())
+    assert work_s(GossipConfig(), is_sharded=True) > 2 * with_kernels_s
+    assert work_s(GossipConfig(outer="nesterov", compression="4bit")) > 2 * with_kernels_s
+
+
+@pytest.mark.thorough
+def test_allreduce_within_a_node_takes_less_processor_time():
+    costs = Costs(GossipConfig(), SHAPES, has_gpu=False)
+    within, between = (costs.allreduce(FORMATS["float32"], remote_share=share) for share in (0, 1))
+    assert within.byte_s < between.byte_s
+
+
+@pytest.mark.thorough
+def test_model_that_exceeds_the_memory_is_timed_in_part():
+    costs = Costs(GossipConfig(), [(2**17, 2**17)] * 64, has_gpu=False)
+    assert 10 < costs.work_s(FORMATS["4bit"], 2**40) < 1e5
+
+
+@pytest.mark.parametrize(
+    ("name", "is_sharded", "millions", "measured_ms"),
+    [
+        ("4bit", False, 11.2, 0.09 + 2 * 0.11),
+        ("4bit", False, 124, 0.82 + 2 * 1.2),
+        ("4bit", False, 1000, 6.6 + 2 * 9.7),
+        ("4bit", True, 11.2, 2.6),
+        ("4bit", True, 124, 11.1),
+        ("4bit", True, 1000, 86),
+        ("low rank", False, 11.2, 4.9),
+        ("low rank", False, 124, 6.7),
+    ],
+)
+def test_missing_gpu_gets_the_times_of_an_h200(name, is_sharded, millions, measured_ms, monkeypatch):
+    monkeypatch.setattr("ray_gossip.state.tensors.device.gpu_count", lambda: 0)
+    costs = Costs(GossipConfig(), SHAPES, has_gpu=True, is_sharded=is_sharded)
+    assert 1000 * costs.work_s(FORMATS[name], 1e6 * millions) == pytest.approx(measured_ms, rel=0.1)
+    assert "H200" in costs.source
+
+
+@pytest.mark.parametrize(("overrides", "steps"), [(["train.steps=100"], 5), (["train.local_steps=100"], 4)])
+def test_peers_with_equal_steps_wait_for_a_nearly_finished_round(overrides, steps):
+    """A round of float32 takes 4.2 steps."""
+    conditions = Conditions(num_peers=2, step_s=1.0, bytes_per_s=4e6 / 4.2, lifetime_s=math.inf, state_bytes=4e6)
+    found = predict(GossipConfig(compression="none"), 2, conditions, overrides=overrides)
+    assert found.steps_between == steps
+    assert found.interval_s == pytest.approx(max(steps, found.round_s))
 
 
 @pytest.mark.thorough
@@ -338,10 +418,9 @@ def test_plan_says_when_one_connection_must_carry_more_than_clouds_allow(group_s
 
 
 def large_model(**changes):
-    costs = Costs(scan_s=2e-11, send_s=18e-11, mean_s=7e-11, byte_s=1e-9)
     conditions = Conditions(num_peers=4, step_s=5.0, bytes_per_s=100e9 / 8, lifetime_s=math.inf, state_bytes=28e9)
-    conditions = replace(conditions, has_adam=True, has_gpu=True, num_cores=8, num_shards=8, costs=costs)
-    return predict(GossipConfig(), 4, replace(conditions, **changes))
+    conditions = replace(conditions, has_adam=True, has_gpu=True, num_cores=8, num_shards=8)
+    return predict(GossipConfig(), 4, replace(conditions, **changes), value_s=2e-10, byte_s=1.5e-9)
 
 
 def test_plan_counts_the_work_of_each_rank_and_of_the_cores():
@@ -349,8 +428,8 @@ def test_plan_counts_the_work_of_each_rank_and_of_the_cores():
     assert found.work_s == pytest.approx(7e9 / 8 * 2e-10)
     assert found.is_waiting
     assert not found.is_link_bound
-    cpu_s = found.sent_bytes * 1e-9 + 7e9 * 7e-11
-    assert found.round_s == pytest.approx(prediction.MIN_ROUND_S + cpu_s / 6)  # two threads for each groupmate
+    cpu_s = found.sent_bytes * 1e-9  # a peer sends 1.5 times its message
+    assert found.round_s == pytest.approx(MIN_ROUND_S + cpu_s / 6)  # two threads for each groupmate
     assert found.steps_kept == pytest.approx(20.0 / (20.0 + found.work_s + found.round_s))
     assert large_model(step_s=20.0, num_shards=1).work_s == pytest.approx(8 * found.work_s)
 
@@ -374,7 +453,9 @@ def test_plan_explains_traffic_and_memory_of_sharded_peer(capsys):
     )
     out = capsys.readouterr().out
     (row,) = (line for line in out.splitlines() if line.startswith("MB sent per round"))
-    assert [float(cell) for cell in row.split()[-2:]] == [4 * 2 * (size - 1) / size for size in (2, 4)]
+    assert [float(cell) for cell in row.split()[-2:]] == [
+        round(4 * PADDED_MILLION / 1e6 * 2 * (size - 1) / size, 2) for size in (2, 4)
+    ]
     assert "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times" in out
     assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.044", "0.014"]
 
@@ -405,8 +486,8 @@ def test_ddp_reduces_within_a_node_first(capsys):
 )
 def test_peers_of_a_node_share_its_link(words, num_messages, capsys):
     found = planned(capsys, *RESNET, *TWO_NODES, "gossip.steps=20", *words)["yours"]
-    assert found["link_bytes"] == pytest.approx(num_messages * RESNET_BYTES)
-    assert found["round_s"] == pytest.approx(prediction.MIN_ROUND_S + 8 * found["link_bytes"] / 1e9)
+    assert found["link_bytes"] == pytest.approx(num_messages * 4 * 5469 * 32 * 64)  # whole rows
+    assert found["round_s"] == pytest.approx(MIN_ROUND_S + 8 * found["link_bytes"] / 1e9)
 
 
 @pytest.mark.thorough
@@ -429,15 +510,16 @@ def test_measuring_run_counts_the_peers_on_a_node(tmp_path):
 
 def resnet_round(state_bytes=RESNET_BYTES, *, num_cores):
     conditions = Conditions(num_peers=8, step_s=0.1, bytes_per_s=1e12, lifetime_s=math.inf, state_bytes=state_bytes)
-    conditions = replace(conditions, num_cores=num_cores, costs=Costs(byte_s=1e-9, chunk_s=1e-4))
-    return predict(GossipConfig(compression="4bit"), 8, conditions)
+    conditions = replace(conditions, num_cores=num_cores)
+    return predict(GossipConfig(compression="4bit"), 8, conditions, byte_s=1.75e-9, groupmate_s=2e-4)
 
 
 def test_further_cores_do_not_shorten_the_work_of_the_data_thread():
     one, eight, many = (resnet_round(num_cores=count) for count in (1, 8, 64))
-    chunks_s, bytes_s = 7 * 2 * 1e-4, one.sent_bytes * 1e-9  # a part and a mean for each groupmate
-    assert one.round_s == pytest.approx(prediction.MIN_ROUND_S + chunks_s + bytes_s)
-    assert eight.round_s == many.round_s == pytest.approx(prediction.MIN_ROUND_S + chunks_s + bytes_s / 14)
+    calls_s = 7 * 2e-4
+    bytes_s = one.sent_bytes * 1e-9  # a peer sends 1.75 times its message
+    assert one.round_s == pytest.approx(MIN_ROUND_S + calls_s + bytes_s)
+    assert eight.round_s == many.round_s == pytest.approx(MIN_ROUND_S + calls_s + bytes_s / 14)
 
 
 def test_small_round_runs_on_one_core():
