@@ -14,7 +14,7 @@ import pytest
 import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
-PUBLIC = {"_exit", "_asdict", "_fields", "_make", "_replace"}  # of os and of named tuples: they are documented
+PUBLIC = {"_exit", "_asdict", "_field_defaults", "_fields", "_make", "_replace"}  # documented by os and namedtuple
 OWN_OBJECTS = {"self", "cls", "super()", "other", "each", "earlier", "parent", "signals", "sweep"}  # of our own classes
 UNDOCUMENTED = {"found_inf", "__dynamo_disable"}  # private, although their form does not say so
 SUFFIXES = {"_min", "_max", "_mean", "_per_second", "_selector", "_u", "_v"}  # they only look like names
