@@ -1,6 +1,8 @@
 """Real runs and sweeps report to a real MLflow server, and to W&B in its offline mode."""
 
+import itertools
 import signal
+import time
 
 import pytest
 
@@ -8,6 +10,7 @@ from tests.job.clusters import start_cluster
 from tests.job.runs import RUN_S, Run
 from tests.job.test_takeover import wait_for_training
 from tests.job.waiting import wait_for
+from tests.outages import serve_flaky
 from tests.trackers import files_with, serve_mlflow, tensorboard_points, wandb_points, wandb_records
 
 pytestmark = pytest.mark.slow
@@ -63,11 +66,40 @@ def test_trackers_have_tensorboards_points_after_takeover(two_nodes, mlflow, tmp
     assert entry["metrics"]["summary/merged_accuracy"] == second.summary["merged_accuracy"]
     assert entry["run_id"] in second.stderr
 
-    assert {*wandb_points(run_dir)} == {*tensorboard_points(run_dir)}  # the kill may have repeated one batch
+    assert {*wandb_points(run_dir)} == {*tensorboard_points(run_dir)}  # the second driver repeats points
     assert len({each.run_id for each in wandb_records(run_dir, "run")}) == 1
     for text in (secret, PASSWORD):
         assert files_with(text, run_dir, mlflow.folder) == []
         assert text not in first.stderr + second.stderr
+
+
+def test_outage_of_two_minutes_loses_no_point_and_stops_no_training(ray, mlflow, tmp_path):
+    def last_step():
+        return max(step for name, step, *_ in tensorboard_points(run_dir) if name == "train/loss/peer-00")
+
+    run_dir = tmp_path / "digits"
+    uri = mlflow.uri.replace("//", f"//me:{PASSWORD}@")
+    words = [*slow_until(tmp_path / "hurry", project="outage"), "train.local_steps=1000", "tracking.wait_s=300"]
+    with Run(run_dir, *words, "tracking.to=mlflow", f"tracking.mlflow_uri={uri}", address=ray) as run:
+        wait_for_points(mlflow, "outage")
+        mlflow.kill()
+        steps = [last_step()]
+        for _ in range(4):
+            time.sleep(30.0)
+            steps.append(last_step())
+        mlflow.start()
+        (tmp_path / "hurry").touch()
+        wait_for(lambda: not run.running, within_s=300.0, what="the client's next attempt")
+        assert run.finish().code == 0, run
+
+    print(f"steps during the outage: {steps}")
+    assert all(later > earlier for earlier, later in itertools.pairwise(steps))
+    assert "mlflow is slow or down" in run.stderr
+    (entry,) = mlflow.runs("outage")
+    mlflow.assert_has_points_of(run_dir, entry)
+    assert entry["status"] == "FINISHED"
+    assert files_with(PASSWORD, run_dir, mlflow.folder) == []
+    assert PASSWORD not in run.stdout + run.stderr
 
 
 def test_each_trial_of_sweep_is_an_entry(ray, mlflow, tmp_path, monkeypatch):
@@ -84,3 +116,23 @@ def test_each_trial_of_sweep_is_an_entry(ray, mlflow, tmp_path, monkeypatch):
     for entry in entries:
         assert (entry["status"], entry["tags"]["group"]) == ("FINISHED", "rates")
         mlflow.assert_has_points_of(tmp_path / entry["run_name"], entry)
+
+
+def test_ctrl_c_is_prompt_while_both_trackers_are_down(ray, tmp_path, monkeypatch):
+    with serve_flaky(lambda *_: (503, [], b"")) as server:
+        variables = {"BASE_URL": server.uri, "MODE": "online", "API_KEY": "1" * 40}
+        for name, value in (variables | dict.fromkeys(("CACHE_DIR", "CONFIG_DIR"), str(tmp_path))).items():
+            monkeypatch.setenv(f"WANDB_{name}", value)
+        uri = server.uri.replace("//", f"//me:{PASSWORD}@")
+        words = [*slow_until(tmp_path / "hurry", project="down"), "tracking.to=[mlflow, wandb]"]
+        with Run(tmp_path / "digits", *words, f"tracking.mlflow_uri={uri}", address=ray, forked=False) as run:
+            run.wait_until_training()
+            pressed_at = time.monotonic()
+            run.press_ctrl_c()
+            assert run.finish(within_s=45.0).code == 130, run
+
+    print(f"ended {time.monotonic() - pressed_at:.1f} s after Ctrl-C: {run.stderr}")
+    assert "Traceback" not in run.stderr
+    for secret in (PASSWORD, variables["API_KEY"]):
+        assert files_with(secret, tmp_path) == []
+        assert secret not in run.stdout + run.stderr

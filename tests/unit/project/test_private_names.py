@@ -16,7 +16,8 @@ import ray_gossip
 ROOT = Path(ray_gossip.__file__).parent
 PUBLIC = {"_exit", "_asdict", "_fields", "_make", "_replace"}  # of os and of named tuples: they are documented
 OWN_OBJECTS = {"self", "cls", "super()", "other", "each", "earlier", "parent", "signals", "sweep"}  # of our own classes
-UNDOCUMENTED = {"found_inf", "__dynamo_disable"}  # private, although their form does not say so
+# Private, although their form does not say so.
+UNDOCUMENTED = {"found_inf", "__dynamo_disable", "assert_service", "inform_finish"}
 SUFFIXES = {"_min", "_max", "_mean", "_per_second", "_selector", "_u", "_v"}  # they only look like names
 TESTS = Path(__file__).parents[2]
 
@@ -107,6 +108,7 @@ USES = [
     Use("ray.data", "_IterableFromIterator", "job/test_streams.py"),
     # wandb 0.32
     Use("Run.log", "_timestamp", "unit/telemetry/outputs/test_trackers.py"),
+    Use("wandb.setup()", "assert_service inform_finish", "unit/telemetry/outputs/test_trackers.py"),
     # Python 3.11
     Use("multiprocessing", "_Popen _after_fork", HIVEMIND_TESTS),
     Use("atexit", "_run_exitfuncs", "job/test_takeover.py"),

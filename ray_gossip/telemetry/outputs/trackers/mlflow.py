@@ -1,4 +1,8 @@
-"""Sends a run to an MLflow server."""
+"""Sends a run to an MLflow server.
+
+The client repeats a request for four minutes if the server is down or busy. We do not use its asynchronous queue, which
+then drops the batch, logs the URI with its password, and keeps the process from exiting meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,6 @@ import json
 import os
 import re
 import time
-import traceback
 import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -19,7 +22,8 @@ from ray_gossip.telemetry.outputs.trackers.tracker import DEFAULT_PROJECT, Entry
 
 _KEY_TAG = "ray_gossip.key"
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
-_MAX_NAME_LENGTH, _MAX_TEXT_LENGTH = 240, 5000  # a little below MLflow's limits
+_MAX_NAME_LENGTH = 240  # a little below MLflow's limit
+_MAX_TEXT_LENGTH = 5000  # likewise
 _MAX_REPEATED_POINTS = 100  # MLflow 3.8 refuses a larger batch if it has some of the points (mlflow/mlflow#20807)
 
 
@@ -34,19 +38,10 @@ class MlflowTracker(Tracker):
                 "set tracking.mlflow_uri or MLFLOW_TRACKING_URI"
             )
 
-    @classmethod
-    def is_passing(cls, error: Exception) -> bool:
-        from mlflow import MlflowException
-
-        if not isinstance(error, MlflowException):
-            return super().is_passing(error)
-        status = _http_status(error)
-        return status in (408, 429) or status >= 500
-
     def __init__(self, entry: Entry, settings: TrackingConfig) -> None:
-        set_default_env_vars({"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0"})  # they would hide an outage for minutes
         from mlflow import MlflowClient
 
+        set_default_env_vars({"MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true"})  # it would have the password
         uri = _server_uri(settings)
         self._client = MlflowClient(uri)
         run = self._find_or_create_run(entry, settings)
@@ -60,8 +55,8 @@ class MlflowTracker(Tracker):
         self._add_config(entry.config, run.data)
 
     def add_points(self, events: Sequence[ScalarEvent]) -> None:
-        from mlflow import MlflowException
         from mlflow.entities import Metric
+        from mlflow.exceptions import RestException
 
         metrics = [
             Metric(valid_name(tag), value, timestamp=round(1000 * event.wall_time), step=event.step)
@@ -70,9 +65,7 @@ class MlflowTracker(Tracker):
         ]
         try:
             self._client.log_batch(self.entry_id, metrics=metrics, synchronous=True)  # it skips points that it has
-        except MlflowException as error:
-            if self.is_passing(error):
-                raise
+        except RestException:
             for start in range(0, len(metrics), _MAX_REPEATED_POINTS):
                 part = metrics[start : start + _MAX_REPEATED_POINTS]
                 self._client.log_batch(self.entry_id, metrics=part, synchronous=True)
@@ -112,9 +105,11 @@ class MlflowTracker(Tracker):
         """MLflow refuses to change a parameter, so a value that a resumed run has changed becomes a tag."""
         from mlflow.entities import Param
 
-        new, changed = [], {}
+        new = []
+        changed = {}
         for key, value in config.items():
-            name, text = valid_name(key), _to_text(value)
+            name = valid_name(key)
+            text = _to_text(value)
             if name not in logged.params:
                 new.append(Param(name, text))
             elif text != logged.tags.get(f"resumed/{name}", logged.params[name]):
@@ -136,19 +131,6 @@ def valid_name(name: str) -> str:
     if name and valid == name:
         return name
     return f"{valid} {zlib.crc32(name.encode(errors='replace')):08x}"
-
-
-def _http_status(error: Any) -> int:
-    """Returns the status of the answer behind an MlflowException, or 500 if the server has not answered.
-
-    The exception itself says 500 for any answer that lacks MLflow's format, such as a gateway's 401 or its login page.
-    Only the frames that raised it still have the answer.
-    """
-    import requests
-
-    values = [value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values()]
-    answers = [value for value in values if isinstance(value, requests.Response)]
-    return int(answers[-1].status_code if answers else error.get_http_status_code())
 
 
 def _server_uri(settings: TrackingConfig) -> str:

@@ -1,7 +1,7 @@
 """The interface of an experiment tracker.
 
 To add one, name its library in `config/tracking.py`, and subclass `Tracker` in a module of that name in this folder.
-Import the library only inside methods, because the driver imports the module too.
+Import the library only inside methods, so that a mistake in the settings is reported at once.
 """
 
 from __future__ import annotations
@@ -33,21 +33,17 @@ class Entry(NamedTuple):
 
 
 class Tracker(ABC):
-    """One entry in a tracker. Its methods may block, and a call that has raised is repeated later."""
+    """One entry in a tracker. Its methods may block. After an error, it is closed, and a new one continues."""
 
     entry_id: str  # in the tracker; if a resumed run gets another one, it sends all points again
     location: str  # where the user finds the entry
-    # Only for a library that buffers: how many events the server had at the start, plus those that were added since.
+    # Only for a library that queues: how many events the server had at the start, plus those that were added since.
     num_events: int | None = None
+    is_stored_only_at_end = False  # nobody can tell which points are stored, until `finish` has returned
 
     @classmethod  # noqa: B027
     def check_settings(cls, settings: TrackingConfig) -> None:
         """Raises ConfigError for a mistake. The driver calls it before a run, so it must not use the network."""
-
-    @classmethod
-    def is_passing(cls, error: Exception) -> bool:
-        """Returns whether an error may end by itself, unlike a wrong password. A run waits only for those."""
-        return isinstance(error, OSError)
 
     @abstractmethod
     def __init__(self, entry: Entry, settings: TrackingConfig) -> None:
@@ -57,12 +53,15 @@ class Tracker(ABC):
     def add_points(self, events: Sequence[ScalarEvent]) -> None:
         """Adds points to the curves. The steps of different curves come in any order.
 
-        A point may come twice. Unless `num_events` counts them, the points must be stored when this returns.
+        A point may come twice. The points must be stored when this returns, unless the attributes say otherwise.
         """
 
     @abstractmethod
     def finish(self, status: Status, summary: Mapping[str, Any]) -> None:
         """Ends the entry, and waits until all points are stored. The summary has dotted keys."""
+
+    def close(self) -> None:  # noqa: B027
+        """Frees what the library holds for the entry, whether it has finished or not."""
 
 
 def tracker_class(name: str) -> type[Tracker]:
@@ -71,12 +70,13 @@ def tracker_class(name: str) -> type[Tracker]:
 
 
 def check_trackers(settings: TrackingConfig) -> None:
-    """Raises ConfigError if a tracker's library is missing, or its settings are wrong."""
+    """Raises ConfigError if a tracker's library is missing, or its settings are wrong. Imports the libraries."""
     for name in settings.to:
         library = importlib.util.find_spec(name)
         if library is None or library.origin is None:  # a plain folder, such as ./wandb, has no origin
             raise ConfigError(f"tracking.to={name} needs its library: in ray_gossip's folder, pip install '.[{name}]'")
         tracker_class(name).check_settings(settings)
+        importlib.import_module(name)  # in its thread, it would race the driver's imports of the same packages
 
 
 def tracker_environment(settings: TrackingConfig) -> dict[str, str]:

@@ -1,15 +1,10 @@
-"""The driver's side of the trackers. Only `finish_uploads` ever waits for one. See also `system/outages.py`."""
+"""Keeps the trackers up to date with a run's folder. Only the end of a run ever waits for one."""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
 import logging
-import math
-import os
-import signal
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -21,25 +16,28 @@ from ray_gossip.config.schema import Config
 from ray_gossip.errors import first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.mirror import location
-from ray_gossip.system.outages import announce_wait, backoff_s
+from ray_gossip.system.outages import announce_wait
 from ray_gossip.system.ray_job import submit_command
 from ray_gossip.system.storage import basename, is_ray_job, write_atomically
-from ray_gossip.telemetry.outputs.trackers import sender
-from ray_gossip.telemetry.outputs.trackers.sender import Position, Reply, Request
-from ray_gossip.telemetry.outputs.trackers.tracker import Entry, Status
+from ray_gossip.telemetry.outputs.trackers.position import Position
+from ray_gossip.telemetry.outputs.trackers.tracker import Entry, Status, Tracker, tracker_class
 from ray_gossip.telemetry.state.summary import Summary
 from ray_gossip.text import shell_command
 
 _LOG = logging.getLogger(__name__)
 
 _POSITION_FILE = "tracker-{}.json"
-_INTERVAL_S = 2.0  # between two requests, while the tracker keeps up
-_SLOW_S = 60.0  # a tracker that has not been up to date for this long is reported
+_INTERVAL_S = 2.0  # between two batches, while the tracker keeps up
+_RECONNECT_S = 10.0  # after an error, while the run lasts
+_SLOW_S = 30.0  # a tracker that has not answered for this long is reported
+# A client repeats for minutes what may pass. So a quicker error is a refusal, such as that of a wrong password.
+_REFUSAL_S = 20.0
+_MAX_REFUSALS = 3  # after the run's end; MLflow's client does not repeat the request that creates an entry
 _QUIET_WAIT_S = 20.0  # a longer wait at the end is announced
 
 
 class Upload:
-    """Keeps one tracker up to date with a run's folder, by a thread that talks to a sender process.
+    """Keeps one tracker up to date with a run's folder, by a thread that never keeps the process alive.
 
     Args:
         identity: a text that no other run has. It matters only if the folder has no entry in this tracker yet.
@@ -58,19 +56,19 @@ class Upload:
         self._status: Status | None = None
         self._summary: dict[str, Any] = {}
 
-        self._process: subprocess.Popen[bytes] | None = None
         self._thread = threading.Thread(target=self._send_until_finished, name=f"tracker-{tracker}", daemon=True)
         self._has_run_ended = threading.Event()
-        self._is_abandoned = False
-        self._wake_up = threading.Event()
+        self._is_closed = False
+        self._closing = threading.Lock()
 
         self._location = ""
-        self._error = ""  # of the latest request
-        self._up_to_date_at = time.monotonic()
+        self._error = ""  # of the latest attempt
+        self._answered_at = time.monotonic()
         self._has_shown_location = False
         self._has_warned = False
 
     def start(self) -> None:
+        self._answered_at = time.monotonic()
         self._save_position(self.position.model_copy(update={"is_finished": False}))
         self._thread.start()
 
@@ -80,9 +78,9 @@ class Upload:
             self._has_shown_location = True
             yield f"{self._tracker}: {self._location}"
 
-        problem = f"{self._tracker} has failed ({self._error})" if self._error else f"{self._tracker} is slow"
-        is_behind = bool(self._error) or time.monotonic() - self._up_to_date_at > _SLOW_S
-        if self._is_abandoned:
+        problem = f"{self._tracker} has failed ({self._error})" if self._error else f"{self._tracker} is slow or down"
+        is_behind = bool(self._error) or time.monotonic() - self._answered_at > _SLOW_S
+        if self._is_closed and not self.position.is_finished:
             yield f"{problem}; {self._describe_rescue()}"
         elif is_behind and not self._has_warned:
             self._has_warned = True
@@ -105,7 +103,6 @@ class Upload:
         self._summary = {key: _printable(value) for key, value in dotted_items(shown) if value is not None}
         self._status = status
         self._has_run_ended.set()
-        self._wake_up.set()
 
     def wait(self, timeout_s: float) -> None:
         self._thread.join(min(timeout_s, _QUIET_WAIT_S))
@@ -113,80 +110,71 @@ class Upload:
             announce_wait(f"waiting for {self._tracker} to take the last points (tracking.wait_s)")
             self._thread.join(timeout_s - _QUIET_WAIT_S)
 
+    def wait_while_answering(self) -> None:
+        """Waits until the entry has finished, or the tracker has been silent for `tracking.wait_s`."""
+        max_silence_s = max(self._settings.wait_s, _SLOW_S)  # a short `wait_s` must not make every resume fail
+        self.wait(max_silence_s)
+        while self._thread.is_alive() and time.monotonic() - self._answered_at < max_silence_s:
+            self._thread.join(_INTERVAL_S)
+
     def close(self) -> None:
-        """Ends the sender, even if it has not finished."""
-        self._is_abandoned = not self.position.is_finished
+        """Gives up, unless the entry has finished. A request may still last, but the folder no longer changes."""
+        with self._closing:
+            self._is_closed = True
         self._has_run_ended.set()
-        while self._thread.is_alive():
-            self._wake_up.set()
-            if (process := self._process) is not None:
-                process.kill()
-            self._thread.join(0.1)
 
     def _send_until_finished(self) -> None:
-        # `ray job stop` signals every process of a job. The sender inherits this mask, and so can finish the entry.
-        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
-        down_since = math.inf
-        while not (self.position.is_finished or self._is_abandoned):
-            self._wake_up.clear()
-            has_run_ended = self._has_run_ended.is_set()
-            reply = self._ask_sender()
-            if self._is_abandoned:
-                break
+        num_refusals = 0
+        while not self._is_closed and num_refusals < _MAX_REFUSALS:
+            began_at = time.monotonic()
+            try:
+                with contextlib.closing(tracker_class(self._tracker)(self._entry, self._settings)) as tracker:
+                    self._send_to(tracker)
+                return
+            except Exception as error:  # no error of a tracker may end the run; `take_notices` reports it
+                self._error = first_line(_root_cause(error))
+                _LOG.info("%s has failed: %s", self._tracker, to_masked_printable_line(self._error))
 
-            self._error = reply.error
-            if reply.error:
-                _LOG.info("%s has failed: %s", self._tracker, to_masked_printable_line(reply.error))
-                down_since = min(down_since, time.monotonic())
-                down_s = time.monotonic() - down_since
-                if has_run_ended and (not reply.is_passing or down_s >= self._settings.wait_s):
-                    break
-                self._wake_up.wait(backoff_s(down_s))
+            if not self._has_run_ended.is_set():
+                self._has_run_ended.wait(_RECONNECT_S)
+            elif time.monotonic() - began_at < _REFUSAL_S:
+                num_refusals += 1
+                time.sleep(_INTERVAL_S)
+
+    def _send_to(self, tracker: Tracker) -> None:
+        """Sends the points as they are written, and finishes the entry after the run's last one."""
+        self._location = tracker.location
+        position = self.position.confirmed_by(tracker)
+        while not self._is_closed:
+            self._answered_at = time.monotonic()
+            status = self._status  # before the files are read, because they are complete once it is set
+            events, has_more = position.read_batch(self._entry.run_dir)
+
+            if events:
+                tracker.add_points(events)
+                if tracker.num_events is not None:
+                    position.add_mark(tracker.num_events)
+                if not tracker.is_stored_only_at_end:
+                    self._save_position(position)
+            self._error = ""
+
+            if has_more:
                 continue
-
-            down_since = math.inf
-            self._location = reply.location
-            if reply.position != self.position:
-                self._save_position(reply.position)
-            if not reply.has_more:
-                self._up_to_date_at = time.monotonic()
-                self._has_run_ended.wait(_INTERVAL_S)
-        self._end_sender()
-
-    def _ask_sender(self) -> Reply:
-        request = Request(
-            entry=self._entry,
-            settings=self._settings,
-            position=self.position,
-            status=self._status,
-            summary=self._summary,
-        )
-        try:
-            process = self._process = self._process or _start_sender(self._tracker)
-            assert process.stdin is not None
-            assert process.stdout is not None
-            process.stdin.write(f"{request.model_dump_json()}\n".encode())
-            process.stdin.flush()
-            if line := process.stdout.readline():
-                return Reply.model_validate_json(line)
-            problem = f"its sender process has exited with {process.wait()}"
-        except (OSError, ValueError) as error:
-            problem = first_line(error)
-        self._end_sender()
-        return Reply(position=self.position, error=problem)
-
-    def _end_sender(self) -> None:
-        if self._process is not None:
-            with contextlib.suppress(BrokenPipeError), self._process:  # closes the pipes, and waits
-                self._process.kill()
-            self._process = None
+            if status is not None:
+                tracker.finish(status, self._summary)
+                self._save_position(position.model_copy(update={"is_finished": True}))
+                return
+            self._has_run_ended.wait(_INTERVAL_S)
 
     def _save_position(self, position: Position) -> None:
-        self.position = position
-        try:
-            write_atomically(self._position_file, position.model_dump_json().encode())
-        except OSError as error:  # `RunLog` reports a full disk; a later driver then sends some points again
-            _LOG.info("cannot save %s: %s", self._position_file, error)
+        with self._closing:
+            if self._is_closed:  # the folder may belong to the next run by now
+                return
+            self.position = position.model_copy(deep=True)
+            try:
+                write_atomically(self._position_file, position.model_dump_json().encode())
+            except OSError as error:  # `RunLog` reports a full disk; a later driver then sends some points again
+                _LOG.info("cannot save %s: %s", self._position_file, error)
 
 
 def prepare_uploads(config: Config, run_dir: Path, *, identity: str) -> list[Upload]:
@@ -195,7 +183,7 @@ def prepare_uploads(config: Config, run_dir: Path, *, identity: str) -> list[Upl
 
 
 def finish_uploads(uploads: Sequence[Upload], status: Status, summary: Summary, *, within_s: float) -> None:
-    """Sends the remaining points and the summary, as far as the time allows, and ends the senders."""
+    """Sends the remaining points and the summary, as far as the time allows."""
     deadline = time.monotonic() + within_s
     with contextlib.ExitStack() as stack:
         for upload in uploads:
@@ -217,8 +205,10 @@ def upload_ended_run(
     """Sends the trackers what they lack of a run that has ended, while they take it. Returns whether they have all."""
     uploads = prepare_uploads(config, run_dir, identity=f"{summary.get('run_id')} {summary.get('wall_s')}")
     for upload in uploads:
-        upload.start()
-        finish_uploads([upload], status, summary, within_s=threading.TIMEOUT_MAX / 2)
+        with contextlib.closing(upload):
+            upload.request_finish(status, summary)
+            upload.start()
+            upload.wait_while_answering()
         for line in upload.take_notices():
             show(to_masked_printable_line(line))
     return all(upload.position.is_finished for upload in uploads)
@@ -237,12 +227,9 @@ def _printable(value: Any) -> Any:
     return to_masked_printable_line(value) if isinstance(value, str) else value
 
 
-def _start_sender(tracker: str) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        [sys.executable, "-m", sender.__name__, tracker],
-        env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,  # the libraries print their URIs with the passwords
-        start_new_session=True,  # Ctrl-C must not reach the processes that a library starts
-    )
+def _root_cause(error: BaseException) -> BaseException:
+    """Returns the network error behind an exception, such as "Connection refused", or else the exception."""
+    cause = error
+    while cause.__context__ is not None:
+        cause = cause.__context__
+    return cause if isinstance(cause, OSError) and cause.filename is None else error

@@ -1,12 +1,17 @@
-"""Made-up records go through the real log and senders, to an offline W&B and to servers on loopback."""
+"""Made-up records go through the real log and clients, to an offline W&B and to servers on loopback."""
 
+import contextlib
 import json
 import math
+import os
 import re
+import signal
 import socket
+import subprocess
 import sys
 import time
 from dataclasses import replace
+from unittest import mock
 
 import psutil
 import pytest
@@ -14,8 +19,7 @@ import pytest
 from ray_gossip import cli
 from ray_gossip.config.loading import load
 from ray_gossip.telemetry.observer import Observer
-from ray_gossip.telemetry.outputs.trackers.mlflow import MlflowTracker
-from ray_gossip.telemetry.outputs.trackers.tracker import Entry, check_trackers
+from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
 from ray_gossip.telemetry.outputs.trackers.uploads import has_unsent_points
 from ray_gossip.telemetry.run_log import RunLog
 from ray_gossip.tuning.delivery import update_trackers
@@ -64,14 +68,19 @@ def warnings(run_dir):
     return [each["text"] for each in events(run_dir) if re.match(r"\w+ (has failed|is slow)", each.get("text", ""))]
 
 
-def senders():
-    children = [each for each in psutil.Process().children() if each.status() != psutil.STATUS_ZOMBIE]
-    return [each for each in children if "trackers.sender" in " ".join(each.cmdline())]
+@pytest.fixture(autouse=True)
+def fresh_clients(tmp_path, monkeypatch):
+    """W&B reads its variables once in a process, and both trackers set some."""
+    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setenv("WANDB_CONFIG_DIR", str(tmp_path / "cache"))
+    with mock.patch.dict(os.environ):
+        yield
+    if library := sys.modules.get("wandb"):
+        library.teardown()
 
 
 @pytest.mark.thorough
-def test_resumed_run_continues_its_entry_in_wandb(tmp_path, monkeypatch):
-    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
+def test_resumed_run_continues_its_entry_in_wandb(tmp_path):
     stop_and_resume(tmp_path, "tracking.to=wandb")
 
     assert warnings(tmp_path) == []
@@ -86,19 +95,80 @@ def test_resumed_run_continues_its_entry_in_wandb(tmp_path, monkeypatch):
 
 
 @pytest.mark.thorough
-def test_server_that_never_answers_costs_only_the_last_wait(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        server.settimeout(120.0)
-        uri = f"tracking.mlflow_uri=http://127.0.0.1:{server.getsockname()[1]}"
-        with open_log(tmp_path, "tracking.to=mlflow", uri, "tracking.wait_s=0.5") as log:
-            connection, _ = server.accept()
-            began_at = time.monotonic()
-            train(log, range(1, 200))
-        connection.close()
+def test_script_keeps_its_own_run_of_wandb(tmp_path):
+    import wandb
 
-    assert time.monotonic() - began_at < 10.0  # MLflow's own timeout is two minutes
-    assert [text.partition(";")[0] for text in warnings(tmp_path)] == ["mlflow is slow"]
-    assert senders() == []
+    own = wandb.init(dir=tmp_path, settings=wandb.Settings(console="off", x_disable_stats=True))
+    stop_and_resume(tmp_path / "run", "tracking.to=wandb")
+    assert wandb.run is own
+    own.log({"mine": 1})
+    own.finish()
+
+    assert [name for name, *_ in wandb_points(tmp_path)] == ["mine"]
+    assert wandb_points(tmp_path / "run") == tensorboard_points(tmp_path / "run")
+
+
+SCRIPT = """
+import contextlib, pathlib, sys
+from tests.unit.telemetry.outputs.test_trackers import check_trackers, load, open_log, train
+check_trackers(load(None, sys.argv[2:]).tracking)
+with contextlib.suppress(KeyboardInterrupt), open_log(pathlib.Path(sys.argv[1]), *sys.argv[2:]) as log:
+    train(log, range(1, 20))
+    print("training", flush=True)
+    sys.stdin.readline()
+    train(log, range(20, 40))
+    log.write_summary(model=log.save_file("model.pt", b""))
+"""
+
+
+@contextlib.contextmanager
+def running_script(run_dir, *overrides):
+    """Yields a process that has written some points, and finishes its run after a line of input."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen([sys.executable, "-c", SCRIPT, run_dir, *overrides], text=True, **pipes) as script:
+        try:
+            assert "training\n" in script.stdout
+            yield script
+        finally:
+            script.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["finish", "ctrl-c"])
+@pytest.mark.parametrize("tracker", ["mlflow", "wandb from the start", "wandb later"])
+def test_dead_server_does_not_keep_the_process_alive(tracker, end, wandb, tmp_path):
+    name = tracker.split()[0]
+    if tracker == "wandb from the start":
+        wandb.fail("503")
+
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        uri = f"tracking.mlflow_uri=http://me:{PASSWORD}@127.0.0.1:{mute.getsockname()[1]}"
+        with running_script(tmp_path, f"tracking.to={name}", uri, "tracking.wait_s=2") as script:
+            if tracker == "wandb later":
+                wait_for(lambda: wandb.backend.rows, within_s=90.0, what="the first points")
+                wandb.fail("503")
+            if name == "wandb":
+                wait_for(lambda: wandb.faults or wandb.backend.rows, within_s=90.0, what="a request")
+            children = psutil.Process(script.pid).children()
+            if end == "ctrl-c":
+                script.send_signal(signal.SIGINT)
+            output, _ = script.communicate("\n" if end == "finish" else None, timeout=20.0)
+
+    assert (script.returncode, output) == (0, "")
+    assert [text.partition(";")[0] for text in warnings(tmp_path)] == [f"{name} is slow or down"]
+    assert [each for each in children if each.is_running()] == []
+    assert files_with(PASSWORD, tmp_path) == []
+
+
+@pytest.mark.slow
+def test_resume_sends_offline_wandb_what_a_killed_driver_had_queued(tmp_path):
+    with running_script(tmp_path, "tracking.to=wandb") as script:
+        wait_for(lambda: [*tmp_path.glob("wandb/*/*.wandb")], within_s=60.0, what="W&B's file")
+        time.sleep(5.0)  # two batches; W&B writes only every 15 s
+        script.kill()
+    with open_log(tmp_path, "tracking.to=wandb") as log:
+        train(log, range(20, 40))
+    assert {*wandb_points(tmp_path)} == {*tensorboard_points(tmp_path)}
 
 
 @pytest.mark.parametrize(
@@ -135,26 +205,12 @@ def test_run_does_not_wait_for_tracker_that_refuses_its_login(tracker, wandb, tm
     assert f"{tracker} has failed" in warnings(tmp_path)[-1]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("body", [b"<html>Sign in</html>", b'{"message": "no"}', b'{"error_code": "expired"}'])
-@pytest.mark.parametrize("status", [200, 401, 403, 408, 429, 500, 502, 503, 504])
-def test_only_outage_of_mlflow_is_passing_whatever_its_gateway_writes(status, body, tmp_path, monkeypatch):
-    from mlflow import MlflowException
-
-    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")  # restores what the tracker sets
-    with serve_flaky(lambda *_: (status, [], body if status != 200 else b"<html>Sign in</html>")) as gateway:
-        settings = load(None, [f"tracking.mlflow_uri={gateway.uri}"]).tracking
-        with pytest.raises(MlflowException) as raised:
-            MlflowTracker(Entry("key", "name", {}, tmp_path), settings)
-    assert MlflowTracker.is_passing(raised.value) == (status >= 408)
-
-
 @pytest.fixture
-def wandb(tmp_path, monkeypatch):
+def wandb(monkeypatch):
     with serve_flaky(WandbBackend()) as server:
         variables = {"BASE_URL": server.uri, "MODE": "online", "API_KEY": "1" * 40}
-        for name, value in (variables | dict.fromkeys(("CACHE_DIR", "CONFIG_DIR"), tmp_path / "cache")).items():
-            monkeypatch.setenv(f"WANDB_{name}", str(value))
+        for name, value in variables.items():
+            monkeypatch.setenv(f"WANDB_{name}", value)
         yield server
 
 
@@ -163,17 +219,29 @@ def test_resume_sends_wandb_the_points_that_were_only_buffered(wandb, tmp_path):
     def received():
         return points_of_wandb_rows(map(json.loads, [*wandb.backend.rows.values()]))
 
-    with open_log(tmp_path, "tracking.to=wandb", "tracking.wait_s=3") as log:
-        train(log, range(1, 20))
+    with running_script(tmp_path, "tracking.to=wandb", "tracking.wait_s=3") as script:
         wait_for(lambda: received() == tensorboard_points(tmp_path), within_s=90.0, what="the first points")
         wandb.fail("429")
-        train(log, range(20, 40))
-        log.write_summary(model=log.save_file("model.pt", b""))
+        script.communicate("\n", timeout=30.0)
 
     wandb.recover()
     for _ in range(2):  # no point comes twice
         assert cli.main(["train", "--resume", "--run-dir", str(tmp_path)]) == 0
         assert received() == tensorboard_points(tmp_path)
+
+
+@pytest.mark.slow
+def test_wandb_gets_all_points_after_its_library_has_given_up_connecting(wandb, tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_INIT_TIMEOUT", "3")
+    wandb.fail("503")
+    with open_log(tmp_path, "tracking.to=wandb") as log:
+        train(log, range(1, 20))
+        wait_for(lambda: log.write(reported(0, 20, 0.5)) or warnings(tmp_path), within_s=90.0, what="the notice")
+        wandb.recover()
+        log.write_summary(model=log.save_file("model.pt", b""))
+
+    assert "wandb has failed" in warnings(tmp_path)[0]
+    assert points_of_wandb_rows(map(json.loads, wandb.backend.rows.values())) == tensorboard_points(tmp_path)
 
 
 @pytest.fixture(scope="module")
@@ -183,7 +251,7 @@ def mlflow(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_resumed_run_continues_its_entry_in_mlflow(mlflow, tmp_path, monkeypatch):
+def test_resumed_run_continues_its_entry_in_mlflow(mlflow, tmp_path, monkeypatch, capfd):
     monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow.uri.replace("//", f"//me:{PASSWORD}@"))
     stop_and_resume(tmp_path, "tracking.to=mlflow", "optimizer.lr=0.5")
 
@@ -193,6 +261,7 @@ def test_resumed_run_continues_its_entry_in_mlflow(mlflow, tmp_path, monkeypatch
     assert (run["status"], run["metrics"]["summary/num_peers"]) == ("FINISHED", 2)
     assert (run["params"]["optimizer.lr"], run["tags"]["resumed/optimizer.lr"]) == ("0.5", "0.25")
     assert files_with(PASSWORD, tmp_path, mlflow.folder) == []
+    assert PASSWORD not in str(capfd.readouterr())
 
 
 @pytest.mark.slow
@@ -211,18 +280,20 @@ def test_batch_that_mlflow_refuses_is_sent_in_parts(mlflow, tmp_path):
 
 
 @pytest.mark.slow
-def test_killed_sender_is_replaced_and_failure_is_recorded(mlflow, tmp_path):
-    def kill_sender_and_fail():
-        with open_log(tmp_path, "tracking.to=mlflow", f"tracking.mlflow_uri={mlflow.uri}", "tracking.project=7") as log:
+def test_mlflow_gets_all_points_after_its_client_has_given_up_and_failure_is_recorded(mlflow, tmp_path, monkeypatch):
+    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")
+
+    def outlast_outage_and_fail(server):
+        with open_log(tmp_path, "tracking.to=mlflow", f"tracking.mlflow_uri={server.uri}", "tracking.project=7") as log:
+            server.fail("503", at="train/loss")
             train(log, range(1, 20))
-            wait_for(lambda: mlflow.runs("7"), within_s=60.0, what="the entry")
-            senders()[0].kill()
-            log.write(reported(0, 20, 0.5))
-            wait_for(lambda: "accuracy/peer-00" in mlflow.runs("7")[0]["metrics"], within_s=60.0, what="a new sender")
+            wait_for(lambda: log.write(reported(0, 20, 0.5)) or warnings(tmp_path), within_s=60.0, what="the notice")
+            server.recover()
             raise ArithmeticError
 
-    with pytest.raises(ArithmeticError):
-        kill_sender_and_fail()
+    with serve_flaky(forward_to(mlflow.uri)) as server, pytest.raises(ArithmeticError):
+        outlast_outage_and_fail(server)
+    assert "mlflow has failed" in warnings(tmp_path)[0]
     (run,) = mlflow.runs("7")
     mlflow.assert_has_points_of(tmp_path, run)
     assert run["status"] == "FAILED"
@@ -258,8 +329,7 @@ def test_outage_is_reported_and_resume_of_finished_run_sends_the_rest(mlflow, tm
 
 
 @pytest.mark.slow
-def test_sweep_sends_the_points_that_a_stopped_trial_could_not(tmp_path, monkeypatch):
-    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
+def test_sweep_sends_the_points_that_a_stopped_trial_could_not(tmp_path):
     run_dir = tmp_path / "trial-001"
     with open_log(run_dir, "tracking.to=wandb", "tracking.wait_s=0.01") as log:
         train(log, range(1, 20))
@@ -268,4 +338,4 @@ def test_sweep_sends_the_points_that_a_stopped_trial_could_not(tmp_path, monkeyp
 
     update_trackers(load(None, ["tracking.to=wandb"]), [run_dir.name], str(tmp_path))
     assert not has_unsent_points(str(run_dir), ["wandb"])
-    assert wandb_points(run_dir) == tensorboard_points(run_dir)
+    assert {*wandb_points(run_dir)} == {*tensorboard_points(run_dir)}  # offline, an unfinished start is sent again
