@@ -39,7 +39,7 @@ _CONTENTS = {
         "../examples/README",
     ],
     "Operating a cluster": ["cluster", "slurm", "plan", "fault-tolerance", "peers", "regions"],
-    "Ways to average": ["gradients", "groups", "waiting", "methods", "emulation"],
+    "Ways to average": ["gradients", "groups", "methods", "emulation"],
     "Reference": [
         "Overview <../README>",
         "keys",
