@@ -1,7 +1,7 @@
 """Crops, flips, normalises and masks whole batches with a few tensor operations.
 
-The random numbers of a whole epoch are drawn on the CPU and moved to the device in one transfer. So CPU and CUDA give
-the same batches for a seed, and no batch waits for a transfer.
+The random numbers are drawn on the CPU, so CPU and CUDA give the same batches for a seed. `batches.py` copies them to
+the device without waiting: a whole epoch at once, or with shared work the samples that a peer has taken.
 """
 
 from __future__ import annotations
