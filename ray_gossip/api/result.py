@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ray_gossip.errors import mask_secrets_for_printing
 from ray_gossip.system import storage
+from ray_gossip.system.mirror import Mirror
+from ray_gossip.telemetry.outputs.curve_table import read_curves
 from ray_gossip.telemetry.run_log import MODEL_FILES
+
+if TYPE_CHECKING:
+    import pandas
 
 
 @dataclass(frozen=True)
@@ -56,3 +62,20 @@ class Result:
     path: Path | str = field(repr=False)  # the run's folder, or its URI, which may hold a password
     checkpoint: Checkpoint
     error: None = None  # as in Ray's results; `fit` raises instead
+
+    @functools.cached_property
+    def metrics_dataframe(self) -> pandas.DataFrame:
+        """The swarm's curves, with a row for each step and a column for each metric, such as `train/loss`."""
+        import pandas
+
+        if storage.is_uri(self.path):
+            with Mirror(str(self.path), lambda name: name.startswith("swarm/")) as mirror:
+                mirror.download()
+                points = [*read_curves(mirror.folder, "swarm")]
+        else:
+            points = [*read_curves(Path(self.path), "swarm")]
+
+        columns: dict[str, dict[int, float]] = {}
+        for point in points:
+            columns.setdefault(point.metric, {})[point.step] = point.value
+        return pandas.DataFrame(columns).sort_index().rename_axis("step")

@@ -25,6 +25,7 @@ _FILES = (
     "summary.json",
     "model.pt",
     "model.json",
+    "curves.csv",
     STATE_FILE,
     "tracker-*.json",
     "events.jsonl",

@@ -19,10 +19,12 @@ from ray_gossip.config.loading import dump, with_absolute_paths
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json
+from ray_gossip.system.csv_files import write_csv
 from ray_gossip.system.environment import TRIAL_CLEANUP_S
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
 from ray_gossip.telemetry.lease_file import LEASE_FILE
 from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.outputs.curve_table import CURVES_FILE, CurvePoint, curve_files, read_curves
 from ray_gossip.telemetry.outputs.curves import (
     CurveBuilder,
     ScalarPoints,
@@ -104,11 +106,12 @@ def figure_to_png(figure: Figure) -> bytes:
     return buffer.getvalue()
 
 
-# The files that a run overwrites in its folder.
-RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "model.json", STATE_FILE, LEASE_FILE)
 MODEL_FILES = ("model.pt", "model.json", "config.yaml")  # those that `load_model` reads
+# The files that a run overwrites in its folder.
+RUN_FILES = ("events.jsonl", "summary.json", *MODEL_FILES, CURVES_FILE, STATE_FILE, LEASE_FILE)
 
 _KEEP_ALL: Mapping[str, int] = {}
+_MAX_STOP_CURVE_BYTES = 5_000_000  # of event files, which take 1.5 s to become a table
 _STATE_EVERY_BYTES = 1_000_000  # of events.jsonl; a reader replays that much in a fraction of a second
 _IMAGE_INTERVAL_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
 _IMAGE_INTERVAL_SHARE = 0.05  # the same, as a fraction of the run's duration so far
@@ -164,6 +167,7 @@ class RunLog:
         with _reraise_as_swarm_error(self.run_dir):
             self.run_dir.mkdir(parents=True, exist_ok=True)
             (self.run_dir / "summary.json").unlink(missing_ok=True)  # a resumed run no longer counts as ended
+            (self.run_dir / CURVES_FILE).unlink(missing_ok=True)
         self.save_file("config.yaml", dump(with_absolute_paths(self._config)).encode())
         with _reraise_as_swarm_error(self.run_dir / "events.jsonl"):
             self._events = AppendOnlyFile(self.run_dir / "events.jsonl")
@@ -179,7 +183,15 @@ class RunLog:
         with self._files:
             self._files.callback(self._finish_uploads, error=sys.exc_info()[1])
             self._add_pair_count_image()
+            self._write_curve_table(is_interrupted=isinstance(sys.exc_info()[1], (KeyboardInterrupt, SystemExit)))
         self._is_closed = True
+
+    def _write_curve_table(self, *, is_interrupted: bool) -> None:
+        """Writes `curves.csv`, unless a stop, which has a deadline, would have to wait for the curves of many hours."""
+        with self._tolerate_full_disk():
+            num_bytes = sum(path.stat().st_size for path in curve_files(self.run_dir))
+            if not is_interrupted or num_bytes <= _MAX_STOP_CURVE_BYTES:
+                write_csv(self.run_dir / CURVES_FILE, CurvePoint._fields, read_curves(self.run_dir))
 
     def continue_log(self) -> None:
         """Brings the observer to the end of an earlier driver's log, and continues its curves.

@@ -1,7 +1,8 @@
-"""Plots the methods of a sweep: their score over seconds or bytes, and their time to the target over the bandwidth."""
+"""Plots the methods of a sweep: their score over steps or costs, and their time to the target over the bandwidth."""
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Sequence
 from statistics import fmean
@@ -17,6 +18,7 @@ from matplotlib.ticker import LogLocator, NullFormatter
 from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.tuning.baselines import DDP, ONE_PEER
 from ray_gossip.tuning.conditions import RATE_KEY, format_condition, format_numbers
+from ray_gossip.tuning.names import format_short
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method
 from ray_gossip.tuning.settings import objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
@@ -24,10 +26,15 @@ from ray_gossip.tuning.target import Score
 
 _MAX_PANELS = 24
 _MAX_SETTINGS = 6  # in a panel of a sweep without variants, besides the default and the baselines
+_MAX_NEIGHBOURS = 8  # the best values of a key, which get a curve each
 _LOG_RATIO = 8  # an axis is logarithmic if its values differ by this factor
 MARKERS = "os^Dv<>P"
 _CHARACTERS_PER_INCH, _HANDLE_CHARACTERS = 16, 7  # of a legend
-_COSTS = {"bytes_sent": ("megabytes sent by all peers", 1e6), "train_s": ("seconds of training", 1.0)}
+_COSTS = {
+    "bytes_sent": ("megabytes sent by all peers", 1e6),
+    "train_s": ("seconds of training", 1.0),
+    "local_step": ("step", 1.0),
+}
 
 
 class _Dot(NamedTuple):
@@ -83,6 +90,66 @@ def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -
         _choose_scales(axes, may_log_score=not score.is_maximized)
         axes.grid(alpha=0.3)
     return figure
+
+
+def plot_score_over_steps(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
+    """Plots a panel for each condition and swept key, in which only that key varies, and the baselines."""
+    contents = [(ranking, *panel) for ranking in rankings for panel in _vary_each_key(sweep, ranking)]
+    figure, panels = make_panels([ranking.label for ranking, _, _ in contents], height=4.2)
+    score = sweep.settings.score
+    for axes, (ranking, key, settings) in zip(panels, contents, strict=False):
+        styles = _choose_styles(sweep, settings)
+        for setting in settings:
+            style = styles[_line_name(setting)]
+            if setting.baseline:  # only DDP's costs are calculated, and not its scores
+                style = style | {"label": f" {setting.kind.title}"}
+            elif key is not None:
+                style = style | {"label": f" {shorten(format_short({key: setting.point.get(key)}), 50)}"}
+            _draw_curves(axes, setting, score, "local_step", style)
+
+        if key is not None:
+            others = {name: settings[0].point.get(name) for name in _searched_keys(sweep) if name != key}
+            lines = [key, ranking.label, format_short(others)]
+            axes.set_title("\n".join(shorten(line, 50) for line in lines if line), fontsize=10)
+        if axes.lines:
+            num_columns = 1 if key is None else 2
+            axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=num_columns, frameon=False)
+        if axes is not panels[0]:
+            axes.sharey(panels[0])
+        axes.set(xlabel="step", ylabel=score.label)
+        axes.grid(alpha=0.3)
+    panels[0].autoscale()  # to the curves of all panels
+    if score.of_merged != score.of_peers:
+        figure.supxlabel("lines: the mean of the peers; large dots: the averaged model", fontsize=8)
+    return figure
+
+
+def _searched_keys(sweep: Sweep) -> list[str]:
+    return [key for key in sweep.choices_of(None) if key != "seed"]
+
+
+def _vary_each_key(sweep: Sweep, ranking: Ranking) -> list[tuple[str | None, list[Setting]]]:
+    """Returns each key with settings that differ only in it, among them the best that has such neighbours.
+
+    Variants and random draws have no neighbours. They get one panel without a key, with the leading settings.
+    """
+    keys = [] if sweep.settings.tune.variants else _searched_keys(sweep)
+    searched = [each for each in ranking.settings if not each.baseline]
+    baselines = [each for each in ranking.settings if each.baseline]
+
+    panels: list[tuple[str | None, list[Setting]]] = []
+    for key in keys:
+        by_other_values: dict[str, list[Setting]] = {}
+        for setting in searched:
+            other_values = repr([setting.point.get(name) for name in keys if name != key])
+            by_other_values.setdefault(other_values, []).append(setting)
+        neighbours = next((each[:_MAX_NEIGHBOURS] for each in by_other_values.values() if len(each) > 1), [])
+
+        with contextlib.suppress(TypeError):  # the values may have no order
+            neighbours = sorted(neighbours, key=lambda each: each.point.get(key, math.inf))
+        if neighbours:
+            panels.append((key, [*neighbours, *baselines]))
+    return panels or [(None, _settings_to_show(sweep, ranking))]
 
 
 def split_by_other_conditions(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, list[Ranking]]:

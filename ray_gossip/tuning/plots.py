@@ -24,6 +24,7 @@ from ray_gossip.tuning.cost_plots import (
     make_panels,
     objective_label,
     plot_score_over_cost,
+    plot_score_over_steps,
     plot_speedup_over_bandwidth,
     plot_time_over_bandwidth,
     split_by_other_conditions,
@@ -67,6 +68,8 @@ def draw_plots(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, bytes]:
         for figure in figures.values():
             add_legend(figure)
 
+        if any(trial.history for setting in settings for trial in setting.trials):
+            figures["curves"] = plot_score_over_steps(sweep, rankings)
         if any(setting.values(sweep.settings.tune.objectives[0]) for each in rankings for setting in each.measured):
             figures["ranking"] = _plot_rankings(sweep, rankings)
         scores = scores_at_equal_steps(sweep, distinct_trials(rankings))

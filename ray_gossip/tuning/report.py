@@ -1,4 +1,4 @@
-"""Builds and writes the results of a sweep: `report.json`, `results.csv`, `best.yaml` and the pictures."""
+"""Builds and writes the results of a sweep: `report.json`, the tables, `best.yaml` and the pictures."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from ray_gossip.tuning.conditions import RATE_KEY, format_condition
 from ray_gossip.tuning.importance import hyperparameter_importance, scores_at_equal_steps
 from ray_gossip.tuning.names import format_point
 from ray_gossip.tuning.outcome import ENDS, Outcome, Ranking, Setting, distinct_trials, pareto_front, rank_conditions
-from ray_gossip.tuning.results_csv import format_results_csv
 from ray_gossip.tuning.settings import is_maximized, objective_metric_name
 from ray_gossip.tuning.sweep import (
     BEST_FILE,
+    CURVES_FILE,
     LIVE_REPORT_FILE,
     REPORT_FILE,
     REPORT_FILES,
@@ -39,6 +39,7 @@ from ray_gossip.tuning.sweep import (
     Sweep,
     load_saved_sweep,
 )
+from ray_gossip.tuning.tables import write_curves_csv, write_results_csv
 from ray_gossip.tuning.verdict import Verdict, build_verdict
 
 Report = dict[str, Any]
@@ -82,8 +83,9 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     sweep = sweep.with_masked_secrets()
     rankings = rank_conditions(sweep, outcomes)
     verdict = build_verdict(sweep, rankings)
-    texts = {RESULTS_FILE: format_results_csv(sweep, rankings), **_best_config_files(sweep, rankings, verdict)}
-    for name, text in texts.items():
+    write_results_csv(sweep, rankings, folder / RESULTS_FILE)
+    write_curves_csv(sweep, rankings, folder / CURVES_FILE)
+    for name, text in _best_config_files(sweep, rankings, verdict).items():
         write_atomically(folder / name, text.encode(errors="backslashreplace"))
 
     pictures = draw_plots(sweep, rankings)
@@ -95,7 +97,7 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     report |= {
         "importance": hyperparameter_importance(sweep, trials),
         "importance_metric": scores_at_equal_steps(sweep, trials).name,
-        "files": [REPORT_FILE, RESULTS_FILE, *pictures],
+        "files": [REPORT_FILE, RESULTS_FILE, CURVES_FILE, *pictures],
     }
     report_json = dump_json(report, indent=2)
     write_atomically(folder / REPORT_FILE, f"{report_json}\n".encode(errors="backslashreplace"))

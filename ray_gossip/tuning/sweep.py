@@ -32,10 +32,14 @@ from ray_gossip.tuning.settings import TARGET_OBJECTIVES, SweepConfig
 from ray_gossip.tuning.space import Choice, list_to_tuple
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
-_PLOTS = ("effects", "parallel", "ranking", "seconds", "bytes", "bandwidth", "speedup")
+_PLOTS = ("effects", "curves", "parallel", "ranking", "seconds", "bytes", "bandwidth", "speedup")
 PLOT_FORMATS = ("png", "pdf")
-REPORT_FILE, RESULTS_FILE, BEST_FILE = "report.json", "results.csv", "best.yaml"
-REPORT_FILES = (REPORT_FILE, RESULTS_FILE, BEST_FILE, *(f"{name}.{kind}" for name in _PLOTS for kind in PLOT_FORMATS))
+REPORT_FILE = "report.json"
+RESULTS_FILE = "results.csv"
+CURVES_FILE = "curves.csv"
+BEST_FILE = "best.yaml"
+_PLOT_FILES = [f"{name}.{kind}" for name in _PLOTS for kind in PLOT_FORMATS]
+REPORT_FILES = (REPORT_FILE, RESULTS_FILE, CURVES_FILE, BEST_FILE, *_PLOT_FILES)
 LIVE_REPORT_FILE = "report-so-far.json"  # exists while the sweep runs
 
 _MIN_TRIALS_FACTOR = 3  # scheduler=auto stops trials early only if there are this many times `tune.reduction`

@@ -9,6 +9,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
 from tensorboard.plugins.hparams import metadata
@@ -85,8 +86,16 @@ def test_sweep_reports_best_trial_and_writes_config_and_plots(sweep: Run) -> Non
     assert result["trials"] == {"finished": 1, "stopped_early": 1, "failed": 0, "unfinished": 0}
     best = load(sweep.run_dir / "best.yaml")
     assert (best.optimizer.lr, best.train.local_steps) == (0.05, 600)
-    for name in ("ranking.png", "parallel.png"):
+    for name in ("ranking.png", "parallel.png", "curves.png"):
         assert (sweep.run_dir / name).read_bytes().startswith(b"\x89PNG")
+
+
+def test_curves_of_sweep_and_trial_end_with_the_reported_accuracy(sweep: Run) -> None:
+    accuracy = report(sweep)["best"]["metrics"]["merged_accuracy"]
+    of_sweep = pd.read_csv(sweep.run_dir / "curves.csv").query("metric == 'merged_accuracy'")
+    of_trial = pd.read_csv(sweep.run_dir / "trial-001/curves.csv").query("metric == 'merged/accuracy'")
+    assert ([*of_sweep.trial], [*of_sweep.step]) == (["trial-001"], [600])
+    assert [of_sweep.value.item(), of_trial.value.iloc[-1]] == pytest.approx([accuracy] * 2)
 
 
 @pytest.mark.slow

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import math
 import os
 import socket
 import struct
@@ -36,24 +38,32 @@ class ScalarEvent(NamedTuple):
 
 
 def read_scalar_events(path: Path, *, start: int = 0) -> Iterator[tuple[ScalarEvent, int]]:
-    """Yields the complete events from this byte on, each with the position of its end.
+    """Yields the complete events from this byte on, each with the position of its end."""
+    for event, end in _read_events(path, start=start):
+        values = {each.tag: each.simple_value for each in event.summary.value if each.HasField("simple_value")}
+        if values:
+            yield ScalarEvent(values, event.step, event.wall_time), end
 
-    TensorBoard's own reader would take minutes for its checksums.
-    """
+
+def read_last_valid_step(path: Path) -> float:
+    """Returns the `last_valid_step` with which an `EventFile` was opened, or infinity. It is in the second event."""
+    header = itertools.islice(_read_events(path), 2)
+    return min((event.step - 1 for event, _ in header if event.HasField("session_log")), default=math.inf)
+
+
+def _read_events(path: Path, *, start: int = 0) -> Iterator[tuple[Any, int]]:
+    """Stops at an incomplete or damaged `Event`. TensorBoard's own reader would take minutes for its checksums."""
+    from google.protobuf.message import DecodeError  # type: ignore[import-untyped]
     from tensorboard.compat.proto.event_pb2 import Event
 
-    with path.open("rb") as file:
+    with path.open("rb") as file, contextlib.suppress(DecodeError):
+        file_bytes = file.seek(0, os.SEEK_END)
         file.seek(start)
         while len(header := file.read(12)) == 12:  # an event's length in 8 bytes; each part has a checksum of 4
             num_bytes = int.from_bytes(header[:8], "little")
-            content = file.read(num_bytes + 4)
-            if len(content) < num_bytes + 4:
+            if file.tell() + num_bytes + 4 > file_bytes:
                 return
-
-            event = Event.FromString(content[:-4])
-            values = {each.tag: each.simple_value for each in event.summary.value if each.HasField("simple_value")}
-            if values:
-                yield ScalarEvent(values, event.step, event.wall_time), file.tell()
+            yield Event.FromString(file.read(num_bytes + 4)[:-4]), file.tell()
 
 
 def latest_point_times(folder: Path) -> dict[str, float]:

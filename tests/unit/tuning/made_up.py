@@ -2,7 +2,9 @@
 
 import json
 import math
+import tempfile
 import warnings
+from pathlib import Path
 from types import SimpleNamespace
 
 from tensorboard.backend.event_processing import data_provider, plugin_event_multiplexer
@@ -10,10 +12,11 @@ from tensorboard.plugins import base_plugin
 from werkzeug.test import Client
 
 from ray_gossip.tuning.metrics import DIVERGED
-from ray_gossip.tuning.outcome import update_outcome
+from ray_gossip.tuning.outcome import rank_conditions, update_outcome
 from ray_gossip.tuning.results import build_outcome
 from ray_gossip.tuning.search import Points
 from ray_gossip.tuning.stored import TrialRecord
+from ray_gossip.tuning.tables import write_results_csv
 
 VARIANTS = "tune.variants={gossip: {}, pairs: {gossip.group_size: 2}, local_sgd: {gossip: {steps: 20, delay: 0}}}"
 TARGET = ("tune.objectives=seconds_to_target", "tune.target_loss=1", "optimizer.schedule=constant")
@@ -102,3 +105,11 @@ def hparams_table(folder):
         [each["name"]["tag"] for each in columns["metricInfos"]],
         rows,
     )
+
+
+def results_csv(sweep, outcomes):
+    """Returns the text of `results.csv`."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "results.csv")
+        write_results_csv(sweep, rank_conditions(sweep, outcomes), path)
+        return path.read_text()

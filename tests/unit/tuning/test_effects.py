@@ -13,8 +13,7 @@ from ray_gossip.tuning.outcome import rank_conditions
 from ray_gossip.tuning.plots import draw_plots
 from ray_gossip.tuning.report import build_report
 from ray_gossip.tuning.report_text import print_report
-from ray_gossip.tuning.results_csv import format_results_csv
-from tests.unit.tuning.made_up import TARGET, fate, run_made_up
+from tests.unit.tuning.made_up import TARGET, fate, results_csv, run_made_up
 
 SPACE = ("space.gossip.group_size.grid=[8, 2, 4]", "space.gossip.alpha.grid=[0.5, 1]")
 
@@ -64,7 +63,7 @@ def test_effects_have_a_line_for_each_value_of_the_second_key_and_a_level_for_a_
 def test_sweep_gets_the_pictures_of_its_question_also_as_pdfs(words, names):
     sweep = load(*words, "tune.seeds=1", "tune.num_samples=2")
     files = draw_plots(sweep, rankings_of(sweep))
-    assert files.keys() == {f"{name}.{kind}" for name in names for kind in ("png", "pdf")}
+    assert files.keys() == {f"{name}.{kind}" for name in {*names, "curves"} for kind in ("png", "pdf")}
     assert files["ranking.pdf"].startswith(b"%PDF")
     assert b"/Type3" not in files["ranking.pdf"]
 
@@ -92,6 +91,6 @@ def test_all_outputs_agree_that_ddp_wins():
     (starred,) = [line for line in stream.getvalue().splitlines() if line.startswith("trial-") and "*" in line]
     assert "ddp" in starred
 
-    first, second, *_ = csv.DictReader(format_results_csv(sweep, rank_conditions(sweep, outcomes)).splitlines())
+    first, second, *_ = csv.DictReader(results_csv(sweep, outcomes).splitlines())
     assert [(row["rank"], row["is_best"]) for row in (first, second)] == [("1", "True"), ("2", "False")]
     assert first["variant"] == "ddp"

@@ -8,11 +8,9 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.errors import ConfigError
-from ray_gossip.tuning.outcome import rank_conditions
 from ray_gossip.tuning.report import build_report
 from ray_gossip.tuning.report_text import print_report
-from ray_gossip.tuning.results_csv import format_results_csv
-from tests.unit.tuning.made_up import TARGET, fate, run_made_up
+from tests.unit.tuning.made_up import TARGET, fate, results_csv, run_made_up
 from tests.unit.tuning.test_methods import LRS, RATES, load, verdict_of
 
 TUNED = "tune.variants={gossip: {}, local_sgd: {gossip: {steps: {grid: [5, 20, 50]}, delay: 0, compression: 4bit}}}"
@@ -27,7 +25,7 @@ def timed(point):
 
 
 def table_of(sweep, outcomes):
-    return pd.read_csv(io.StringIO(format_results_csv(sweep, rank_conditions(sweep, outcomes))))
+    return pd.read_csv(io.StringIO(results_csv(sweep, outcomes)))
 
 
 def test_one_peer_is_the_fastest_with_all_samples_and_runs_once_for_all_links():

@@ -14,9 +14,8 @@ from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.hardware import NodeUse
 from ray_gossip.tuning.outcome import rank_conditions
 from ray_gossip.tuning.report import build_report
-from ray_gossip.tuning.results_csv import format_results_csv
 from ray_gossip.tuning.search import Points
-from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, run_made_up
+from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, results_csv, run_made_up
 
 RATES, LRS = "space.emulate.mbit_per_s.grid=[100, 10000]", "space.optimizer.lr.grid=[0.1, 0.2]"
 
@@ -223,7 +222,7 @@ def test_results_keep_a_formula_as_text_and_both_values_of_a_name():
     sweep = load(f"tune.variants={json.dumps({'=1+1': {}})}", *TARGET, "tune.seeds=1")
     (outcome,) = run_made_up(sweep)
     outcome.metrics["rank"] = 7.5
-    heading, row = (line.split(",") for line in format_results_csv(sweep, rank_conditions(sweep, [outcome])).split())
+    heading, row = (line.split(",") for line in results_csv(sweep, [outcome]).split())
     cells = dict(zip(heading, row, strict=True))
     assert (cells["variant"], cells["rank"], cells["reported/rank"]) == ("'=1+1", "1", "7.5")
 

@@ -1,0 +1,54 @@
+"""Reads a run's TensorBoard curves as a table with one value in each row: the content of `curves.csv`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from ray_gossip.telemetry.outputs.curves import BANDS, PEERS, ROUNDS
+from ray_gossip.telemetry.outputs.event_file import read_last_valid_step, read_scalar_events
+
+CURVES_FILE = "curves.csv"
+_DERIVED_GROUPS = (f"{PEERS}/", f"{ROUNDS}/", f"{BANDS}/")  # these show the other curves once more
+
+
+class CurvePoint(NamedTuple):
+    source: str  # `swarm`, or a peer such as `peer-03`
+    metric: str  # the tag in TensorBoard
+    step: int
+    value: float
+    wall_time: float
+
+
+def curve_files(run_dir: Path, source: str = "*") -> list[Path]:
+    """Returns the event files of the swarm and the peers. Those of one source are in the order of their writing."""
+    files = run_dir.glob(f"{source}/events.out.tfevents.*")
+    return sorted(path for path in files if path.parent.name == "swarm" or path.parent.name.startswith("peer-"))
+
+
+def read_curves(run_dir: Path, source: str = "*") -> Iterator[CurvePoint]:
+    """Yields the points that TensorBoard shows. Of consecutive points of a curve at one step, it takes the last."""
+    latest: dict[tuple[str, str], CurvePoint] = {}
+    for point in _read_valid_points(curve_files(run_dir, source)):
+        before = latest.get((point.source, point.metric))
+        if before is not None and before.step != point.step:
+            yield before
+        latest[point.source, point.metric] = point
+    yield from latest.values()
+
+
+def _read_valid_points(files: list[Path]) -> Iterator[CurvePoint]:
+    """Leaves out the points of training that was lost: a later file says to which step the run has returned."""
+    last_valid_steps = {path: read_last_valid_step(path) for path in files}
+    for path in files:
+        source = path.parent.name
+        later = [step for other, step in last_valid_steps.items() if other.parent.name == source and other > path]
+        last_valid_step = min(later, default=math.inf)
+
+        for event, _ in read_scalar_events(path):
+            for tag, value in event.values.items():
+                if event.step <= last_valid_step and not tag.startswith(_DERIVED_GROUPS):
+                    rounded = float(f"{value:.7g}")  # TensorBoard stores float32, so 0.1 would be 0.10000000149
+                    yield CurvePoint(source, tag, event.step, rounded, round(event.wall_time, 3))
