@@ -1,8 +1,9 @@
-"""`load_model`: builds the model of a finished run from the run's files."""
+"""`load_model`: builds the model of a finished run, of a checkpoint or of an export."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import sys
 import tempfile
@@ -10,31 +11,39 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import nn
 
 from ray_gossip import data, models
+from ray_gossip.api.result import Checkpoint
+from ray_gossip.api.stored_checkpoints import read_checkpoint_model
+from ray_gossip.checkpoints.export import attach_files, attached_files, read_state_dict
+from ray_gossip.checkpoints.export_path import SUFFIXES
 from ray_gossip.config.factory import Factory
 from ray_gossip.config.schema import Config
 from ray_gossip.data.description import DataDescription
+from ray_gossip.driver.resume import CHECKPOINTS
 from ray_gossip.errors import ConfigError, UserError, first_line, to_masked_printable_line
 from ray_gossip.models.inputs import update_pretrained_cfg
 from ray_gossip.state.tensors.named_tensors import load_saved_state, unwrap_model
 from ray_gossip.system import storage
+from ray_gossip.system.mirror import Mirror
 from ray_gossip.telemetry.earlier_runs import numbered_name
 from ray_gossip.telemetry.replay import read_run_config
 
 _MODEL_FILE = re.compile(r"model(?:-([1-9][0-9]*))?\.pt")
+_CHECKPOINT_RUN_FILES = ("config.yaml", "model.json", "checkpoints.json", "events.jsonl")  # the last two say where
 
 
-def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
-    """Returns the averaged model of a finished run, on the CPU and in evaluation mode.
+def load_model(run: Path | str | Checkpoint, *, factory: Factory | None = None) -> Any:
+    """Returns the averaged model of a finished run, a checkpoint or an export, on the CPU and in evaluation mode.
 
     If the run's config names a factory, this prints its name, and then imports and runs that code. So load only runs
-    that you trust.
+    and exports that you trust.
 
     Args:
         run: the run's folder or URI, or its `model.pt`. A run that was lengthened also has `model-1.pt`, and so on.
+            `RUN/checkpoints` is its latest checkpoint, and `RUN/checkpoints/500` that of step 500. It may also be a
+            file of `ray-gossip checkpoints --export`, or `result.checkpoint`.
         factory: a function that builds the model, in place of `model.factory`. You need it if you passed the function
             itself to `GossipTrainer`, because a run cannot store functions.
 
@@ -46,28 +55,33 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     Raises:
         UserError: the run has no model, or the model cannot be built.
     """
-    place, number = _find_model(str(run))
-    config_file, model_file, description_file = (
-        numbered_name(name, number) for name in ("config.yaml", "model.pt", "model.json")
-    )
-    with _reading(place, config_file), tempfile.TemporaryDirectory() as folder:
-        Path(folder, "config.yaml").write_bytes(storage.read(place, config_file))
+    place = str(run.path if isinstance(run, Checkpoint) else run)
+    if storage.is_uri(place):
+        storage.check_uri(place)
+    else:
+        place = str(Path(place).expanduser().absolute())
+
+    state = _read_model(place)
+    files = attached_files(state)
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "config.yaml").write_text(files["config.yaml"], encoding="utf-8")
         config = read_run_config(Path(folder))
     if config.train.loop is not None:
         raise ConfigError(
-            f"train.loop={config.train.loop} built this model: build it, and load the state_dict {model_file}"
+            f"train.loop={config.train.loop} built this model: build it, and load the state_dict in model.pt or in a "
+            "file of ray-gossip checkpoints --export"
         )
-    with _reading(place, model_file), storage.open_for_reading(place, model_file) as file:
-        state = torch.load(file, map_location="cpu", weights_only=True)
-    with _reading(place, description_file):
-        if storage.exists(place, description_file):
-            description = DataDescription.from_json(storage.read(place, description_file))
+
+    with _reading(f"the model.json of {place}"):
+        if "model.json" in files:
+            description = DataDescription.from_json(files["model.json"].encode())
         else:
             description = _describe_data_from_config(config, state)
     with _importing(config, "model.factory", config.model.factory if factory is None else None):
         model = unwrap_model(models.build(config.model, **description.shapes, seed=config.seed, factory=factory))
-    with _reading(place, model_file):
+    with _reading(f"the weights of {place}"):
         load_saved_state(model, state)
+
     update_pretrained_cfg(model, description)
     if hasattr(model, "preprocess") or hasattr(model, "class_names"):  # its forward pass may use them
         model = nn.Sequential(model)
@@ -76,31 +90,66 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     return model
 
 
-def _find_model(place: str) -> tuple[str, int | None]:
-    """Returns the folder or URI of the run, and the number of the model if it is an earlier one."""
-    if storage.is_uri(place):
-        storage.check_uri(place)
-    else:
-        place = str(Path(place).expanduser().absolute())
+def _read_model(place: str) -> dict[str, Any]:
+    """Returns the state_dict that a path or a URI stands for, with `config.yaml` and any `model.json` attached."""
+    name, parent = storage.basename(place), storage.dirname(place)
+    with _reading(place):
+        if name.endswith(SUFFIXES) and name not in storage.list_folders(parent):
+            if not storage.exists(parent, name):
+                raise _missing_model_error(parent, name)
+            return _read_model_file(parent, name)
 
-    number = None
-    if file := _MODEL_FILE.fullmatch(storage.basename(place)):
-        place = storage.dirname(place)
-        number = int(file[1]) if file[1] else None
-    name = numbered_name("model.pt", number)
-    with _reading(place, name):
         entries = storage.list_entries(place)
-    if name in entries:
-        return place, number
+        if "model.pt" in entries:
+            return _read_model_file(place, "model.pt")
+        if "config.yaml" not in entries:  # a run may have such a name too
+            if name == CHECKPOINTS:
+                return _read_checkpoint(parent, None)
+            if name.isdecimal() and storage.basename(parent) == CHECKPOINTS:
+                return _read_checkpoint(storage.dirname(parent), int(name))
+        raise _missing_model_error(place, "model.pt")
 
+
+def _read_model_file(folder: str, name: str) -> dict[str, Any]:
+    """Reads an export, or else a run's model and the files beside it."""
+    path = storage.join_path(folder, name)
+    with _reading(path), storage.open_for_reading(folder, name) as file:
+        state = read_state_dict(file, name)
+    if "config.yaml" in attached_files(state):
+        return state
+
+    found = _MODEL_FILE.fullmatch(name)
+    if found is None:
+        raise ConfigError(f"{path} does not describe its model: write it with ray-gossip checkpoints --export")
+    files = {}
+    for each in ("config.yaml", "model.json"):
+        stored_name = numbered_name(each, int(found[1]) if found[1] else None)
+        with _reading(storage.join_path(folder, stored_name)):
+            if each == "config.yaml" or storage.exists(folder, stored_name):
+                content = storage.read(folder, stored_name)
+                files[each] = content.decode(json.detect_encoding(content))
+    return attach_files(state, files)
+
+
+def _read_checkpoint(run: str, step: int | None) -> dict[str, Any]:
+    if not storage.is_uri(run):
+        return read_checkpoint_model(Path(run), step)[0]
+    with Mirror(run, lambda name: name in _CHECKPOINT_RUN_FILES) as mirror:
+        mirror.download()
+        return read_checkpoint_model(mirror.folder, step)[0]
+
+
+def _missing_model_error(place: str, name: str) -> ConfigError:
+    entries = storage.list_entries(place)
     if "sweep.yaml" in entries:
-        raise ConfigError(f"{place} holds a sweep: name a trial, such as {storage.join_path(place, 'trial-001')}")
-    fix = "finish the run with --resume" if "config.yaml" in entries else "name the folder of a run"
+        return ConfigError(f"{place} holds a sweep: name a trial, such as {storage.join_path(place, 'trial-001')}")
+
+    fix = "name the folder of a run, RUN/checkpoints/STEP, or an export"
+    if "config.yaml" in entries:
+        fix = f"finish the run with --resume, or name its latest checkpoint, {storage.join_path(place, CHECKPOINTS)}"
     if earlier := [int(file[1]) for file in map(_MODEL_FILE.fullmatch, entries) if file and file[1]]:
-        fix += (
-            f", or name an earlier model, such as {storage.join_path(place, numbered_name('model.pt', max(earlier)))}"
-        )
-    raise ConfigError(f"{place} holds no {name}: {fix}")
+        fix += f", or an earlier model, such as {storage.join_path(place, numbered_name('model.pt', max(earlier)))}"
+    return ConfigError(f"{place} holds no {name}: {fix}")
 
 
 def _describe_data_from_config(config: Config, state: Mapping[str, Any]) -> DataDescription:
@@ -136,11 +185,10 @@ def _importing(config: Config, key: str, name: str | None) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _reading(place: str, name: str) -> Iterator[None]:
+def _reading(what: str) -> Iterator[None]:
     try:
         yield
     except UserError:
         raise
     except Exception as error:  # torch raises many types for an invalid file
-        path = storage.join_path(place, name)
-        raise ConfigError(f"cannot load {path} ({first_line(error)}): give the files as the run wrote them") from error
+        raise ConfigError(f"cannot load {what} ({first_line(error)}): give the files as the run wrote them") from error

@@ -22,9 +22,11 @@ from ray_gossip.builtin.losses import RunningLoss
 from ray_gossip.builtin.model_checks import check_model
 from ray_gossip.builtin.optimizer import build_optimizer, fuse_optimizer
 from ray_gossip.builtin.optimizer_step import OptimizerStepper
+from ray_gossip.checkpoints.export import DESCRIPTION
 from ray_gossip.config.data import EvaluatedSplit
 from ray_gossip.config.schema import Config
 from ray_gossip.data import Batch, Batches, Dataset, batches_of, deal
+from ray_gossip.data.description import DataDescription
 from ray_gossip.data.mixup import check_can_mix, mix_batch
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.events.notifier import Notifier
@@ -282,6 +284,8 @@ class Trainer(LoopState):
             "data_digest": self._data_digest,
             "class_names": list(self.dataset.class_names),
             "freeze": json.dumps(self._config.model.freeze),
+            # For `load_model`, because a run has no `model.json` until it has finished.
+            DESCRIPTION: DataDescription.of(self.dataset, self._config.data).to_json().decode(),
         }
 
     def load_state_dict(self, found: Mapping[str, Any]) -> None:

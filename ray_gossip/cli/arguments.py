@@ -457,7 +457,8 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         description="Print a line for each image: its path, its class and the probability, separated by tabs.",
         epilog="example: ray-gossip predict runs/photos cat.jpg more-photos/",
     )
-    predict.add_argument("run", metavar="RUN_DIR", help="folder, URI or job id of a finished run")
+    text = "folder, URI or job id of a finished run; RUN_DIR/checkpoints or RUN_DIR/checkpoints/N; or an export"
+    predict.add_argument("run", metavar="RUN_DIR", help=text)
     _add_address_option(predict)
     predict.add_argument("images", nargs="+", metavar="IMAGE", help="an image, or a folder of images")
 

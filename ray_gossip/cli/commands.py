@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TextIO
 
+from ray_gossip.checkpoints.export_path import SUFFIXES, check_export_path
 from ray_gossip.cli.config_arguments import (
     extend_module_path,
     load_config,
@@ -439,7 +440,7 @@ def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
             _export_from_cluster(place, options) if options.export else _run_on_cluster(["checkpoints", place], options)
         )
 
-    with status.open_run(place) as (run_dir, _refresh):
+    with status.open_run(place, also=lambda name: name == "model.json") as (run_dir, _refresh):
         if options.export is None:
             return status.show_checkpoints(run_dir, stream)
         require_torch("--export")
@@ -454,7 +455,6 @@ def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
 
 
 def _export_from_cluster(place: str, options: Namespace) -> int:
-    from ray_gossip.checkpoints.export_path import check_export_path
     from ray_gossip.cli.submission import export_from_cluster
 
     check_export_path(options.export)
@@ -515,7 +515,7 @@ def handle_predict(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli.predict import predict
 
     stream, error_stream = failsafe_stream(sys.stdout), failsafe_stream(sys.stderr)
-    # `load_model` reads only two files of a URI.
+    # `load_model` reads only what it needs of a URI.
     with contextlib.nullcontext(options.run) if is_uri(options.run) else _local_copy(options, options.run) as run:
         return predict(str(run), options.images, stream=stream, error_stream=error_stream)
 
@@ -544,7 +544,7 @@ def _download(place: str, folder: Path, *, address: str | None) -> list[str]:
 
 
 def _is_job_id(name: str) -> bool:
-    return not (is_uri(name) or "/" in name or name == "runs" or name.endswith(".pt") or os.path.lexists(name))
+    return not (is_uri(name) or "/" in name or name == "runs" or name.endswith(SUFFIXES) or os.path.lexists(name))
 
 
 def _find_results(options: Namespace, other: str | None = None) -> tuple[str, bool]:

@@ -20,6 +20,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from ray_gossip.api.stored_checkpoints import read_checkpoint_model, reading_checkpoints
 from ray_gossip.checkpoints.export_path import check_export_path
 from ray_gossip.checkpoints.manifest import (
     describe_checkpoint_damage,
@@ -29,7 +30,7 @@ from ray_gossip.checkpoints.parting import list_checkpoints
 from ray_gossip.config.loading import dotted_items
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.driver.resume import checkpoint_place
-from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
+from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
 from ray_gossip.system.folders import has_dead_driver
@@ -45,7 +46,7 @@ from ray_gossip.telemetry.outputs.status_text import (
     indirect_connection_lines,
     result_lines,
 )
-from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, read_run_config, replay_run
+from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, replay_run
 from ray_gossip.telemetry.run_log import dump_json
 from ray_gossip.telemetry.state.summary import mean_metrics
 from ray_gossip.telemetry.state.swarm_state import SwarmState
@@ -209,7 +210,7 @@ def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
     notices: list[str] = []
-    with _reading_checkpoints(run_dir) as place:
+    with reading_checkpoints(run_dir) as place:
         # a newer one may appear while these are read
         latest = latest_committed_step(place) if place is not None else None
         manifests = list_checkpoints(place, notices=notices) if place is not None else []
@@ -243,36 +244,13 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None) -> str:
     Raises:
         UserError: there is no such checkpoint, or the file cannot be written.
     """
-    from ray_gossip.checkpoints.export import export_averaged_model  # loads torch
+    from ray_gossip.checkpoints.export import write_export  # loads torch
 
     check_export_path(path)
-    with _reading_checkpoints(run_dir) as place:
-        manifests = list_checkpoints(place) if place is not None else []
-    candidates = [each for each in manifests if step in (None, each.mark)]
-    valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
-    if place is None or valid is None:
-        which = "checkpoint" if step is None else f"checkpoint {step}"
-        command = run_command("checkpoints", location(run_dir))
-        raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
+    state, manifest = read_checkpoint_model(run_dir, step)
     with reraise_as_config_error(f"--export {path}"):
-        export_averaged_model(place, valid, path)
-    return f"the model of checkpoint {valid.mark}, the mean of {format_count(len(valid.peers), 'peer')}"
-
-
-@contextlib.contextmanager
-def _reading_checkpoints(run_dir: Path) -> Iterator[str | None]:
-    """Yields where a run's checkpoints are. Raises UserError if config.yaml lacks their password, or a read fails."""
-    config = read_run_config(run_dir)
-    if is_uri(saved := config.checkpoint.place or "") and MASK in saved:
-        raise ConfigError(
-            f"checkpoint.place={saved} needs a secret, which runs do not save: remove the credentials from it in "
-            f"{run_dir / 'config.yaml'}, and give them as environment variables"
-        )
-    place = checkpoint_place(config, run_dir)
-    try:
-        yield place
-    except OSError as error:
-        raise UserError(f"the checkpoints in {place} cannot be read: {to_masked_printable_line(str(error))}") from None
+        write_export(state, path)
+    return f"the model of checkpoint {manifest.mark}, the mean of {format_count(len(manifest.peers), 'peer')}"
 
 
 def status_exit_code(run: ReplayedRun) -> int:

@@ -167,10 +167,13 @@ class LiveReport(Callback):
         self._place = place
         self._due_at = -math.inf
 
+    def latest_outcomes(self, trials: list[Trial]) -> list[Outcome]:
+        return [self._ended.get(trial.trial_id) or _latest_outcome(trial) for trial in trials]
+
     def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
         if (now := time.monotonic()) < self._due_at:
             return
-        outcomes = [self._ended.get(trial.trial_id) or _latest_outcome(trial) for trial in trials]
+        outcomes = self.latest_outcomes(trials)
         # The sweep goes on, and `status` shows the age of the last one.
         with contextlib.suppress(OSError), Patience(0.0):
             write_live_report(self._sweep, outcomes, place=self._place)

@@ -14,7 +14,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from ray_gossip.checkpoints.manifest import latest_committed_step
 from ray_gossip.config.loading import dump_changes, replace_values
+from ray_gossip.driver.resume import CHECKPOINTS
 from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.migrations.sweeps import trials_of_outdated_report
 from ray_gossip.system import storage
@@ -97,6 +99,7 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     report |= {
         "importance": hyperparameter_importance(sweep, trials),
         "importance_metric": scores_at_equal_steps(sweep, trials).name,
+        "resumable": [*dict.fromkeys(filter(None, (_resumable_trial(each.best, place) for each in rankings)))],
         "files": [REPORT_FILE, RESULTS_FILE, CURVES_FILE, *pictures],
     }
     report_json = dump_json(report, indent=2)
@@ -107,6 +110,15 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     write_first_screen(cards, [*verdict.lines, *report["assumptions"]], place=place, folder=folder)
     write_final_rows(sweep, rankings, place=place, folder=folder)
     return dict(json.loads(report_json))
+
+
+def _resumable_trial(setting: Setting | None, place: str) -> str | None:
+    """Returns the trial of a setting that has kept its checkpoints, if there is one."""
+    for trial in setting.in_order if setting is not None else ():
+        checkpoints = storage.join_path(storage.join_path(place, trial.name), CHECKPOINTS)
+        if trial.has_trained_without_failing and latest_committed_step(checkpoints) is not None:
+            return trial.name
+    return None
 
 
 def write_live_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> None:

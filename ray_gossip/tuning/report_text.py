@@ -98,6 +98,7 @@ def _file_lines(report: Report, *, is_abandoned: bool) -> list[tuple[str, str]]:
         lines = [("stopped", stopped) if is_abandoned else ("running", age)]
     else:
         lines = [("best", _train_command(folder, each["best_config"])) for each in report["conditions"] if each["best"]]
+        lines += [("train on", _train_on_command(folder, trial)) for trial in report.get("resumable", ())]
         files = [name for name in report.get("files", ()) if not name.endswith(".pdf")]
         pdfs = "; each picture also as a PDF" if len(files) < len(report.get("files", ())) else ""
         lines.append(("files", f"{folder}: {', '.join(files)}{pdfs}"))
@@ -114,6 +115,12 @@ def _train_command(folder: str, name: str) -> str:
     if storage.is_ray_job():
         return submit_command(config, "--run-dir", storage.join_path(folder, name.removesuffix(".yaml")))
     return shell_command(["ray-gossip", "train", config])
+
+
+def _train_on_command(folder: str, trial: str) -> str:
+    options = ["--run-dir", storage.join_path(folder, trial), "--resume"]
+    command = submit_command(*options) if storage.is_ray_job() else shell_command(["ray-gossip", "train", *options])
+    return f"{command}   # add a greater length"
 
 
 def _ranking_table(report: Report, condition: dict[str, Any]) -> Table:

@@ -188,10 +188,11 @@ def _build_tuner(sweep: Sweep, tune_config: tune.TuneConfig, callbacks: list[tun
 
 
 def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome], place: str) -> list[tune.Callback]:
+    live_report = LiveReport(sweep, place, stored)
     return [
         Progress(sweep, searcher.count_remaining),
-        CheckpointCleaner(place),
-        LiveReport(sweep, place, stored),
+        CheckpointCleaner(sweep, place, live_report.latest_outcomes),
+        live_report,
         RestoreLogs(place),
         HParamsLogger(sweep, place),
         JsonLoggerCallback(),

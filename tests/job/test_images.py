@@ -44,6 +44,11 @@ def test_folder_trains_with_the_whole_recipe_and_one_peer_scores_the_saved_model
     lines = finish("predict", str(tmp_path / "run"), str(tmp_path / "photos/val/green")).stdout.splitlines()
     assert [line.split("\t")[1] for line in lines] == ["green"] * 10
 
+    for name in ("model.pt", "model.json"):  # as before the end of the run
+        (tmp_path / "run" / name).unlink()
+    done = finish("predict", str(tmp_path / "run/checkpoints"), str(tmp_path / "photos/val/green"))
+    assert [line.split("\t")[1] for line in done.stdout.splitlines()] == ["green"] * 10, done.stderr
+
 
 @pytest.mark.slow
 def test_resume_with_a_renamed_class_is_refused_and_leaves_the_results(tmp_path, keys, ray):

@@ -166,7 +166,7 @@ def test_killed_sweep_resumes_its_trial_and_shows_the_current_report(address, tm
         assert again.finish().code == 0, again
     assert updates
     assert updates == sorted(updates), "the first attempt's report came back"
-    assert storage.list_files(f"{uri}/trial-001/checkpoints") == {}
+    assert json.loads(storage.read(uri, "report.json"))["resumable"] == ["trial-001"]
     assert finish("fetch", uri, "--to", str(tmp_path / "copy")).returncode == 0
     assert_resumed_and_finished(tmp_path / "copy" / "trial-001")
 

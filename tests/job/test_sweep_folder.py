@@ -93,7 +93,7 @@ def test_copied_sweep_resumes_without_leaking_secrets_or_modifying_original(ray:
     with Run(copy, config, "--resume", command="tune", address=ray) as again:
         assert again.finish().code == 0, again
     assert contents(original) == before
-    assert not (copy / "trial-001" / "checkpoints").exists()
+    assert any(copy.glob("trial-001/checkpoints/*/manifest.json")), "the winner keeps them"
     assert_has_no_secret(again, copy)
     with (copy / "trial-001" / "progress.csv").open(newline="") as file:
         late = [row["late[/s]"] for row in csv.DictReader(file)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 import os
+import shutil
 import signal
 from pathlib import Path
 from typing import Any
@@ -88,6 +89,15 @@ def test_sweep_reports_best_trial_and_writes_config_and_plots(sweep: Run) -> Non
     assert (best.optimizer.lr, best.train.local_steps) == (0.05, 600)
     for name in ("ranking.png", "parallel.png", "curves.png"):
         assert (sweep.run_dir / name).read_bytes().startswith(b"\x89PNG")
+
+
+def test_winner_trains_on_from_its_last_step(sweep: Run, ray: str, tmp_path: Path) -> None:
+    (winner,) = report(sweep)["resumable"]
+    shutil.copytree(sweep.run_dir / winner, tmp_path / "winner")
+    with Run(tmp_path / "winner", "--resume", "train.local_steps=650", address=ray) as run:
+        assert run.finish().code == 0, run
+    assert [each["local_step"] for each in run.events("RunResumed")] == [600]
+    assert run.summary["merged_accuracy"] > 0.9
 
 
 def test_curves_of_sweep_and_trial_end_with_the_reported_accuracy(sweep: Run) -> None:
@@ -189,7 +199,7 @@ def test_interrupted_sweep_resumes_from_checkpoint_without_its_pickles(ray: str,
     saved = [each["local_step"] for each in again.events("Saved", trial="trial-002")]
     assert began[0] == 0 < 50 <= began[1] <= max(saved), "it resumes from its checkpoint"
     assert [end["samples"] for end in again.events("PeerFinished", trial="trial-002")] == [1500 * 32]
-    assert not list(run.run_dir.glob("trial-*/checkpoints")), "finished trials keep no checkpoints"
+    assert len([*run.run_dir.glob("trial-*/checkpoints")]) == 2, "both settings are among the leaders"
 
 
 def test_run_dir_of_earlier_sweep_is_rejected(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """`load_model` and `predict`, on the files of a run."""
 
 import json
+import shutil
 import sys
 
 import numpy as np
@@ -9,12 +10,15 @@ import torch
 from PIL import Image
 from sklearn.datasets import load_digits
 
-from ray_gossip import ConfigError, load_model, models
+from ray_gossip import ConfigError, UserError, cli, load_model, models
+from ray_gossip.api.result import Checkpoint
+from ray_gossip.checkpoints.export import DESCRIPTION
 from ray_gossip.cli.predict import predict
 from ray_gossip.config.loading import dump, load
 from ray_gossip.data import Scale
 from ray_gossip.data.description import DataDescription
 from ray_gossip.telemetry.earlier_runs import restore_results, set_results_aside
+from tests.unit.checkpoints.test_checkpoints import write_checkpoint
 from tests.unit.migrations.earlier_files import store_as_before
 from tests.unit.trainers import DIGITS
 
@@ -43,7 +47,7 @@ def write_run(folder, *overrides, in_shape=(1, 8, 8), num_classes=2, description
 )
 def test_run_of_earlier_version_loads_without_its_data(tmp_path, capsys, overrides, in_shape, num_classes, first_class):
     saved = write_run(tmp_path, *overrides.split(), in_shape=in_shape, num_classes=num_classes, description=None)
-    for place in (tmp_path, tmp_path / "model.pt", tmp_path.as_uri()):
+    for place in (tmp_path, tmp_path / "model.pt", tmp_path.as_uri(), Checkpoint(tmp_path)):
         model = load_model(place)
         torch.testing.assert_close(model.state_dict(), saved.state_dict())
         assert (model.training, model.class_names[0], len(model.class_names)) == (False, first_class, num_classes)
@@ -122,3 +126,74 @@ def test_predict_prints_a_line_for_each_image_and_names_unreadable_ones(tmp_path
     printed, name = capsys.readouterr(), ("a\\tb", "猫")[probabilities.argmax()]
     assert printed.out == f"{tmp_path}/a\\n.png\t{name}\t{probabilities.max():.4f}\n"
     assert "absent.png: No such file" in printed.err
+
+
+def write_unfinished_run(folder, *overrides):
+    """Writes checkpoints of two peers, whose parameters are the step minus and plus 1."""
+    folder.mkdir()
+    model = write_run(folder, "data.name=folder", "data.root=/absent", *overrides, description=None)
+    (folder / "model.pt").unlink()
+    (folder / "events.jsonl").touch()
+    for step in (10, 20):
+        states = [
+            {
+                "model": {name: torch.full_like(each, value) for name, each in model.state_dict().items()},
+                "averaged": [*model.state_dict()],
+                DESCRIPTION: GREY.to_json().decode(),
+            }
+            for value in (step - 1, step + 1)
+        ]
+        write_checkpoint(folder / "checkpoints", step, states)
+
+
+def parameter_values(model):
+    return {value for each in model.parameters() for value in each.unique().tolist()}
+
+
+def test_checkpoint_loads_with_its_classes_before_the_run_has_finished(tmp_path):
+    run = tmp_path / "run"
+    write_unfinished_run(run)
+    for place in (run, run.as_uri()):
+        for name, value in {"": 20, "/10": 10, "/000000010/": 10}.items():
+            model = load_model(f"{place}/checkpoints{name}")
+            assert (parameter_values(model), model.class_names) == ({value}, [*GREY.class_names])
+
+    next(run.glob("checkpoints/000000020/*.pt")).write_bytes(b"")
+    assert parameter_values(load_model(run / "checkpoints")) == {10}
+    with pytest.raises(UserError, match="has no valid checkpoint 20; ray-gossip checkpoints"):
+        load_model(run / "checkpoints/20")
+    with pytest.raises(ConfigError, match=r"no model\.pt: .* name its latest checkpoint, .*/run/checkpoints$"):
+        load_model(run)
+
+
+@pytest.mark.parametrize("name", ["average.pt", "model.pt", "average.safetensors"])
+def test_export_loads_and_predicts_without_its_run(tmp_path, capsys, name):
+    write_unfinished_run(tmp_path / "run", "tracking.group=https://me:hunter2222@host")
+    config = tmp_path / "run/config.yaml"
+    config.write_text(config.read_text().replace("***", "hunter2222"))  # as if the user had put it back
+    export = tmp_path / name
+    assert cli.main(["checkpoints", str(tmp_path / "run"), "--export", str(export)]) == 0
+    assert b"hunter2222" not in export.read_bytes()
+    shutil.rmtree(tmp_path / "run")
+    (tmp_path / "config.yaml").write_text("model: {name: resnet7}")  # of another project
+
+    assert parameter_values(load_model(export)) == parameter_values(load_model(export.as_uri())) == {20}
+    Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
+    assert cli.main(["predict", str(export), str(tmp_path / "a.png")]) == 0
+    assert capsys.readouterr().out.endswith("a.png\ta\\tb\t0.5000\n")
+
+
+def test_other_state_dict_is_refused_in_one_line(tmp_path):
+    write_run(tmp_path)
+    (tmp_path / "model.pt").rename(tmp_path / "other.pt")
+    with pytest.raises(ConfigError, match=r"other\.pt does not describe its model: .* --export"):
+        load_model(tmp_path / "other.pt")
+    with pytest.raises(ConfigError, match=r"holds no absent\.safetensors"):
+        load_model(tmp_path / "absent.safetensors")
+
+
+@pytest.mark.parametrize("name", ["checkpoints", "checkpoints/3", "mine.pt"])
+def test_run_may_have_the_name_of_a_checkpoint_or_an_export(tmp_path, name):
+    (tmp_path / name).mkdir(parents=True)
+    saved = write_run(tmp_path / name)
+    torch.testing.assert_close(load_model(tmp_path / name).state_dict(), saved.state_dict())

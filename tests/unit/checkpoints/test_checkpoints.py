@@ -18,7 +18,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from ray_gossip import cli
 from ray_gossip.checkpoints import manifest as manifests
 from ray_gossip.checkpoints.best import best_checkpoint_candidates
-from ray_gossip.checkpoints.export import averaged_state_dict, export_averaged_model
+from ray_gossip.checkpoints.export import averaged_state_dict, write_export
 from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
@@ -357,7 +357,7 @@ def test_export_writes_mean_of_tied_tensor_under_each_name(kind, tmp_path):
     models = [kind(float(index)) for index in range(2)]
     states = [{"model": model.state_dict(), "averaged": ModelState(model).averaged_names()} for model in models]
     manifest = write_checkpoint(tmp_path, 7, states)
-    export_averaged_model(str(tmp_path), manifest, tmp_path / "model.safetensors")
+    write_export(averaged_state_dict(str(tmp_path), manifest), tmp_path / "model.safetensors")
     found = load_file(tmp_path / "model.safetensors")
     assert found.keys() == models[0].state_dict().keys()
     assert all((tensor == 0.5).all() for tensor in found.values())

@@ -55,6 +55,8 @@ def test_model_and_checkpoint_load(runs, tmp_path):
 
     assert cli.main(["checkpoints", str(runs / "interrupted"), "--export", str(tmp_path / "out.pt")]) == 0
     model.load_state_dict(torch.load(tmp_path / "out.pt", weights_only=True))
+    for place in (runs / "interrupted/checkpoints", tmp_path / "out.pt"):
+        torch.testing.assert_close(ray_gossip.load_model(place).state_dict(), model.state_dict())
 
 
 def test_checkpoint_of_a_later_format_is_not_skipped_as_damaged(tmp_path):

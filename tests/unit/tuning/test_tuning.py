@@ -19,7 +19,6 @@ from ray_gossip.events.records import Reported
 from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
-from ray_gossip.tuning.checkpoint_cleaner import CheckpointCleaner
 from ray_gossip.tuning.importance import hyperparameter_importance
 from ray_gossip.tuning.measurements import latest_step_measured_by_all
 from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable_objective_value
@@ -139,16 +138,6 @@ class TestStoredTrials:
             outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
         assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys() - {"seed"}
         assert "effects.png" in plots.draw_plots(sweep, rank_conditions(sweep, outcomes))
-
-    def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
-        cleaner, trial, folder = CheckpointCleaner(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
-        for _ in range(2):
-            (folder / "000000050").mkdir(parents=True)
-            cleaner.on_trial_complete(1, [], trial)
-            assert not folder.exists()
-        (folder / "000000060").mkdir(parents=True)
-        cleaner.on_experiment_end([])
-        assert not folder.exists()
 
 
 class TestEarlyStopping:
