@@ -35,7 +35,7 @@ STARTUP = Path(__file__).parent / "startup"  # its sitecustomize.py makes new pr
 # Tests must not reach the cluster, proxy, buckets or trackers of whoever runs them, nor act as part of a job.
 _USER_VARIABLES = re.compile(
     r"(RAY_(?!GOSSIP_)|TUNE_|SLURM|SRUN_|SBATCH_|PMI_|PMIX_|OMPI_|TORCHELASTIC_|AWS_|MLFLOW_|WANDB_).*"
-    r"|RAY_GOSSIP_(SECRET|LOG)_FILE|MASTER_(ADDR|PORT)|(LOCAL_|NODE_|GROUP_)?(RANK|WORLD_SIZE)"
+    r"|RAY_GOSSIP_(SECRET_FILE|LOG_FILE|COMMIT)|MASTER_(ADDR|PORT)|(LOCAL_|NODE_|GROUP_)?(RANK|WORLD_SIZE)"
     r"|(?i:(https?|all|grpc|no)_proxy)"
 )
 for name in [*filter(_USER_VARIABLES.fullmatch, os.environ)]:

@@ -24,6 +24,7 @@ from ray_gossip.swarm.access.auth_tokens import OPEN, Secret
 from ray_gossip.swarm.access.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
+from ray_gossip.system.provenance import describe_commit
 from ray_gossip.system.repeating import repeat_in_thread
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.console import open_progress_view
@@ -86,12 +87,13 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
     index = worker.session.peer_index
     run_dir = options.run_dir or _unused_folder_path(Path("runs") / f"{run_id}-peer-{index:02d}")
     observer = Observer(config, peers=[index])
+    commit = describe_commit(config.module_path)
     try:
         hint = f"other users and machines also need {OPTION} with a copy of {secret_file}" if secret_file else ""
         _print_addresses(worker, options.config, stream, hint=OPEN if secret is None else hint)
         with (
             open_progress_view(stream, elapsed_s=time.time() - started_at) as view,
-            RunLog(run_dir, observer, run_id=run_id, started_at=started_at) as log,
+            RunLog(run_dir, observer, run_id=run_id, started_at=started_at, commit=commit) as log,
             # Shows `status` that this process is alive, even during a long evaluation or the wait for slower peers.
             repeat_in_thread(log.heartbeat, name="beat", every_s=_BEAT_S),
         ):

@@ -48,7 +48,7 @@ from ray_gossip.telemetry.outputs.status_text import (
 )
 from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, replay_run
 from ray_gossip.telemetry.run_log import dump_json
-from ray_gossip.telemetry.state.summary import mean_metrics
+from ray_gossip.telemetry.state.summary import describe_provenance, mean_metrics
 from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds
 from ray_gossip.text import format_count
@@ -152,28 +152,48 @@ def show_status_as_json(run_dir: Path, stream: TextIO) -> int:
 
 
 def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int:
-    """Prints the results of runs side by side, and the keys in which they differ. Returns the highest exit code."""
-    statuses, results, configs, code = [], [], [], HEALTHY
+    """Prints the results of runs side by side, and the keys, code and devices in which they differ.
+
+    Returns:
+        The highest exit code.
+    """
+    statuses, results, inputs = [], [], []
+    code = HEALTHY
     for place in places:
         with open_run(_run_to_compare(place)) as (run_dir, _):
-            statuses.append(status_as_json(run := replay_run(run_dir)))
+            run = replay_run(run_dir)
+            statuses.append(status_as_json(run))
         code = max(code, status_exit_code(run))
-        summary = {key: value for key, value in (run.summary or {}).items() if key in _COMPARED and value is not None}
-        peers = mean_metrics(peer.latest_metrics for peer in run.state.peers.values() if not peer.lost)
-        results.append(dict(dotted_items({"status": statuses[-1]["stands"], **summary, "peers": peers})))
-        configs.append(dict(dotted_items(mask_secrets(run.config.model_dump(mode="json")))))
+        results.append(_compared_results(run, status=statuses[-1]["stands"]))
+        inputs.append(_compared_inputs(run))
     if as_json:
         print(dump_json({"runs": statuses}, ensure_ascii=True), file=stream)
         return code
-    rows = {"run": [status["run_dir"] for status in statuses]}
-    rows |= {key: [format_value(each.get(key, "-")) for each in results] for result in results for key in result}
-    settings = {key: [str(each.get(key, "-")) for each in configs] for config in configs for key in config}
-    rows |= {key: values for key, values in settings.items() if len(set(values)) > 1}
+
+    rows = {"run": [status["run_dir"] for status in statuses]} | _side_by_side(results)
+    rows |= {key: values for key, values in _side_by_side(inputs).items() if len(set(values)) > 1}
     table = Table.grid(padding=(0, 2))
     for key, values in rows.items():
         table.add_row(*(Text(to_masked_printable_line(cell), overflow="fold") for cell in (key, *values)))
     open_console(stream).print(table)
     return code
+
+
+def _compared_results(run: ReplayedRun, *, status: str) -> dict[str, str]:
+    summary = {key: value for key, value in (run.summary or {}).items() if key in _COMPARED and value is not None}
+    peers = mean_metrics(peer.latest_metrics for peer in run.state.peers.values() if not peer.lost)
+    return {key: format_value(value) for key, value in dotted_items({"status": status, **summary, "peers": peers})}
+
+
+def _compared_inputs(run: ReplayedRun) -> dict[str, str]:
+    provenance = describe_provenance(run.state)
+    inputs = {key: str(value) for key, value in dotted_items(mask_secrets(run.config.model_dump(mode="json")))}
+    inputs |= {key: ", ".join(provenance[key]) for key in ("commits", "devices") if provenance[key]}
+    return inputs | {f"versions.{name}": version for name, version in provenance["versions"].items()}
+
+
+def _side_by_side(columns: Sequence[dict[str, str]]) -> dict[str, list[str]]:
+    return {key: [each.get(key, "-") for each in columns] for column in columns for key in column}
 
 
 def _run_to_compare(place: str) -> str:
@@ -285,6 +305,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "plain_mean": "".join(state.plain_mean_lines()) or None,
         "slow_peers": state.slow_peer_lines(),
         "indirect_connections": state.indirect_connections(),
+        **describe_provenance(state),
         "peers": [
             {
                 "peer_index": peer.peer_index,

@@ -43,6 +43,7 @@ from ray_gossip.errors import (
 )
 from ray_gossip.system.log import level_environment
 from ray_gossip.system.mirror import fetch_printed_files, save_printed_files
+from ray_gossip.system.provenance import COMMIT_VARIABLE, describe_commit
 from ray_gossip.system.ray_job import DASHBOARD_KEY, NAME_KEY, announced_run_dirs
 from ray_gossip.system.storage import is_uri, reraise_as_config_error, write_atomically
 from ray_gossip.text import format_count, shell_command
@@ -509,6 +510,7 @@ def _call_with_timeout(timeout_s: float, function: Callable[..., Result], *argum
 def _runtime_env(stop_s: float) -> dict[str, Any]:
     stop_wait_s = max(_MIN_STOP_WAIT_S, math.ceil(stop_s) + 10)  # Ray itself needs a few seconds
     variables = {**ENVIRONMENT["env_vars"], **level_environment(), "RAY_JOB_STOP_WAIT_TIME_S": str(stop_wait_s)}
+    variables[COMMIT_VARIABLE] = describe_commit()  # the upload leaves out .git
     environment = {**ENVIRONMENT, "env_vars": variables, "working_dir": "."}
     if _PACKAGE.parent != Path.cwd():
         environment["py_modules"] = [str(_PACKAGE)]

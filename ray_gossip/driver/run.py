@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
@@ -47,8 +48,9 @@ from ray_gossip.swarm.access.secret_file import OPTION, delete_secret_file, stor
 from ray_gossip.system.interrupts import delay_interrupt
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.mirror import location
+from ray_gossip.system.provenance import describe_commit
 from ray_gossip.system.storage import is_uri, reraise_as_config_error
-from ray_gossip.system.user_modules import changed_modules
+from ray_gossip.system.user_modules import changed_modules, is_user_file
 from ray_gossip.telemetry.earlier_runs import restore_results, set_results_aside
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, lease_name
 from ray_gossip.telemetry.observer import Observer
@@ -123,6 +125,8 @@ class Run:
             run_id=run_id,
             started_at=started_at,
             last_valid_steps=resume_point.last_tensorboard_steps(),
+            # Live peers and their replacements keep the code with which they began.
+            commit=None if live_peers else describe_commit(_code_folder(config, terms)),
         )
         if live_peers:
             self._log.continue_log()
@@ -506,3 +510,11 @@ class Run:
             self._coordinator.observe(record)
             for notice in self._coordinator.take_notices():
                 self._log.write(notice)
+
+
+def _code_folder(config: Config, terms: OptionNames) -> str | None:
+    """Returns the folder of the user's modules, or else of the script that has called `fit`, if there is either."""
+    script = getattr(sys.modules["__main__"], "__file__", None)
+    if config.module_path is None and terms != COMMAND_LINE and script is not None and is_user_file(script):
+        return str(Path(script).parent)
+    return config.module_path

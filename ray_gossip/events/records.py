@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -67,6 +68,14 @@ class PeerStarted(Record):
     processor: str = ""  # the model of its node's CPU
     num_cores: int = 0  # that it may use
     digests: tuple[tuple[str, str], ...] = ()  # of each of the user's modules by its name, and of the data set by ""
+    versions: Mapping[str, str] = field(default_factory=dict)  # of Python and the libraries on its node
+    commit: str | None = None  # of the user's code, as in summary.json. The driver adds it for its own peers
+
+    @property
+    def device_model(self) -> str:
+        """The model of its GPU, or else of its CPU."""
+        gpu = re.search(r"\((.*)\)", self.device)
+        return gpu[1] if gpu else self.processor
 
 
 class FinishedModel(NamedTuple):

@@ -44,6 +44,7 @@ from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace, processor_name
+from ray_gossip.system.provenance import library_versions
 from ray_gossip.system.usage import count_cores
 from ray_gossip.system.user_modules import digest_user_modules
 
@@ -187,6 +188,7 @@ class Session:
             pid_namespace=pid_namespace(),
             processor=processor_name(),
             num_cores=count_cores(),
+            versions=library_versions(),
         )
         if (peer := self.peer) is None:
             return started

@@ -53,6 +53,7 @@ def parse_causes(line: str) -> Causes:
 def upgrade_summary(summary: dict[str, Any], *, called: str) -> dict[str, Any]:
     """Returns a summary with all of today's keys. Raises FormatError, and TypeError if it is no mapping."""
     defaults = dict.fromkeys(_UNKNOWN_IN_SUMMARY) | {"indirect_connections": [], "slow_peers": []}
+    defaults |= {"commits": [], "devices": [], "versions": {}}
     upgraded = summary | {key: value for key, value in defaults.items() if key not in summary}
     check_format(upgraded, called=called)
     return upgraded | {"format": FORMAT}

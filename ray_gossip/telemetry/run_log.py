@@ -130,6 +130,7 @@ class RunLog:
         run_dir: created if missing. A resumed run appends to its files.
         started_at: the Unix time from which the summary's durations count. Default: now.
         last_valid_steps: for a resumed run, the last valid step of each TensorBoard folder. Later points are discarded.
+        commit: of the user's code, with which the initial peers start.
     """
 
     def __init__(
@@ -140,9 +141,11 @@ class RunLog:
         run_id: str,
         started_at: float | None = None,
         last_valid_steps: Mapping[str, int] = _KEEP_ALL,
+        commit: str | None = None,
     ) -> None:
         self.run_dir = run_dir
         self.run_id = run_id
+        self._commit = commit
         self._observer = observer
         self._state = observer.state
         self._config = observer.config
@@ -210,6 +213,8 @@ class RunLog:
 
     def write(self, record: Record) -> None:
         """Passes a record to the observer, and writes the result to `events.jsonl` and TensorBoard."""
+        if isinstance(record, PeerStarted) and record.peer_index in self._state.initial_peers:
+            record = dataclasses.replace(record, commit=self._commit)
         self._append_records(self._observer.observe(_without_secrets(record)))
         now = time.monotonic()
         if now - self._pair_image_added_at > max(_IMAGE_INTERVAL_S, _IMAGE_INTERVAL_SHARE * (now - self._opened_at)):

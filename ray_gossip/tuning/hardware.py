@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -34,10 +33,9 @@ def encode_node_uses(state: SwarmState, config: Config) -> str:
 
     uses = []
     for node, peer in {each.node: each for each in peers}.items():
-        gpu = re.search(r"\((.*)\)", peer.device)
         use = NodeUse(
             node=node,
-            kind=gpu[1] if gpu else peer.processor,
+            kind=peer.device_model,
             num_cores=peer.num_cores,
             num_processes=num_peers[node] * config.processes_per_peer,
             shares_gpus=0 < config.swarm.gpus_per_peer < 1,

@@ -31,6 +31,7 @@ from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
 from ray_gossip.system.mirror import LAST_UPLOAD_S
 from ray_gossip.system.outages import PROCESS_PATIENCE
+from ray_gossip.system.provenance import COMMIT_VARIABLE, describe_commit
 from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
@@ -204,7 +205,7 @@ def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome],
 def _build_trainable(sweep: Sweep, place: str) -> Any:
     modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
     sweep = Sweep(sweep.settings, with_absolute_paths(sweep.base), sweep.space)  # a trial has its node's current folder
-    environment = tracker_environment(sweep.base.tracking)
+    environment = tracker_environment(sweep.base.tracking) | {COMMIT_VARIABLE: describe_commit(sweep.base.module_path)}
     return tune.with_resources(
         tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules, environment=environment),
         lambda point: resources(sweep.config(point)),

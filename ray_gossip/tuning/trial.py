@@ -79,7 +79,7 @@ class SwarmTrial(tune.Trainable):
             config: the point of the sweep's space.
             place: the sweep's folder, or a URI.
             modules: the module search path of the sweep's driver, e.g. for `model.factory`.
-            environment: that driver's variables for the trackers.
+            environment: that driver's variables for the trackers, and its commit.
         """
         sys.path += [folder for folder in modules if folder not in sys.path]
         os.environ.update(environment or {})

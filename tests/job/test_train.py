@@ -14,6 +14,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 import ray_gossip
 from ray_gossip import data, models
 from ray_gossip.config.loading import load
+from ray_gossip.system.linux import processor_name
+from ray_gossip.system.provenance import library_versions
 from tests.job.processes import wait_until_gone
 from tests.job.runs import ROOT, Run, finish, train
 
@@ -53,6 +55,13 @@ def test_last_stdout_line_equals_summary_file(quickstart: Run) -> None:
     assert json.loads(quickstart.stdout.splitlines()[-1]) == quickstart.summary
     assert set(PROMISED_KEYS.split()) <= set(quickstart.summary)
     assert set(quickstart.summary["rounds"]) == {"averaged", "partial", "alone", "failed"}
+
+
+def test_summary_says_what_has_produced_the_run(quickstart: Run) -> None:
+    assert quickstart.summary["versions"] == library_versions()
+    assert quickstart.summary["devices"] == [processor_name()]
+    (commit,) = quickstart.summary["commits"]
+    assert [each["commit"] for each in quickstart.events("PeerStarted")] == [commit] * 4
 
 
 def test_terminal_shows_no_ray_or_hivemind_logs(quickstart: Run) -> None:

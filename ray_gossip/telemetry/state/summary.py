@@ -90,7 +90,22 @@ def summarize(
         "recovery": recovery,
         "plain_mean": "".join(state.plain_mean_lines()) or None,
         "slow_peers": state.slow_peer_lines(),
+        **describe_provenance(state),
         **result_paths(run_dir, has_model=model is not None),
+    }
+
+
+def describe_provenance(state: SwarmState) -> dict[str, Any]:
+    """Returns the keys of a summary that say what has produced the run. Peers that differ give several versions."""
+    peers = [peer.started for peer in state.peers.values() if peer.started]
+    versions: dict[str, set[str]] = {}
+    for peer in peers:
+        for name, version in peer.versions.items():
+            versions.setdefault(name, set()).add(version)
+    return {
+        "commits": [*state.commits],
+        "devices": sorted({peer.device_model for peer in peers} - {""}),
+        "versions": {name: " and ".join(sorted(each)) for name, each in versions.items()},
     }
 
 

@@ -279,6 +279,7 @@ class SwarmState:
     warnings: dict[str, RunWarning]  # by kind, oldest first; `diagnostics` writes them
     losses: list[Loss]
     faults: list[Fault]
+    commits: tuple[str, ...] = ()  # of the user's code, in order; a resume may add one
     first_step_time: float | None = None  # the Unix time of the first local step of an initial peer
     share_done: float | None = None  # of the swarm's work; None if each peer has its own amount
     swarm_step: int | None = None  # the latest that a peer has reported; None if each peer has its own amount of work
@@ -375,6 +376,8 @@ class SwarmState:
             peer.evaluating = record if isinstance(record, Evaluating) else None
         match record:
             case PeerStarted():
+                if record.commit is not None and record.commit not in self.commits:
+                    self.commits += (record.commit,)
                 if not self.any_peer_matches("live", lambda each: each.is_live):  # all peers restart from a checkpoint
                     self.last_round = self.share_done = self.first_share = None
                 for loss in self.losses if peer.started is None or peer.lost else ():

@@ -320,6 +320,23 @@ def test_status_compares_results_and_differing_keys(tmp_path: Path, run: Command
     assert "holds no run" in run("status", str(tmp_path / "absent"), code=2)
 
 
+def test_status_compares_commits_devices_and_versions(tmp_path: Path, run: Command) -> None:
+    def attempt(run_dir: Path, commit: str, *, device: str, torch_versions: list[str]) -> None:
+        with RunLog(run_dir, Observer(CONFIG), run_id="a", commit=commit) as log:
+            for peer, version in enumerate(torch_versions):
+                log.write(replace(started(peer), device=device, versions={"torch": version, "ray": "2.60"}))
+            log.write_summary(model=log.save_file("model.pt", b"model"))
+
+    attempt(tmp_path, "abc", device="cuda:0 (H200)", torch_versions=["2.9", "2.9"])
+    for commit in ("abc", "def-dirty"):
+        attempt(tmp_path / "other", commit, device="cuda:1 (A100)", torch_versions=["2.8", "2.9"])
+
+    rows = [" ".join(line.split()) for line in run("status", str(tmp_path / "other")).splitlines()]
+    assert rows[-3:] == ["commits abc abc, def-dirty", "devices H200 A100", "versions.torch 2.9 2.8 and 2.9"]
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert (summary["commits"], summary["devices"], summary["versions"]["ray"]) == (["abc"], ["H200"], "2.60")
+
+
 def test_status_compares_the_winners_of_sweeps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.1, 0.2]", "tune.objectives=merged_loss", "tune.seeds=1"])
     outcomes = run_made_up(sweep, lambda point: fate([point["optimizer.lr"]]))
