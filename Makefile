@@ -106,16 +106,16 @@ newest: RESOLUTION = highest
 oldest newest: | $(UV)
 	@$(CHECK_PYTHON)
 	@set -e; folder=$$(mktemp -d); trap 'rm -rf "$$folder"' EXIT; trap exit INT TERM; \
-	mkdir "$$folder/source"; cp -r pyproject.toml README.md LICENSE ray_gossip "$$folder/source"; \
+	mkdir "$$folder/source"; cp -r pyproject.toml README.md LICENSE ray_gossip configs jobs "$$folder/source"; \
 	$(UV) build --quiet --wheel --out-dir "$$folder" "$$folder/source"; \
 	$(UV) venv --quiet --python "$$(command -v $(PYTHON))" "$$folder/env"; \
 	$(UV) pip install --quiet --compile-bytecode --python "$$folder/env" --resolution $(RESOLUTION) \
 		--only-binary :all: $(addprefix --no-binary ,prefetch-generator python-baseconv varint) \
 		--requirement pyproject.toml "$$folder"/*.whl; \
 	$(UV) pip tree --python "$$folder/env" --package ray-gossip --depth 1; \
-	mkdir "$$folder/job"; cp -r jobs configs "$$folder/job"; \
 	cd "$$folder"; export HOME="$$folder" TMPDIR="$$folder" PATH="$$folder/env/bin:$$PATH"; unset PYTHONPATH; \
 	ray-gossip train swarm.num_peers=2 train.local_steps=300 --run-dir local; \
+	ray-gossip init --configs job; \
 	(cd job && sh "$(CURDIR)/tests/submit_job.sh" --run-dir "$$folder/submitted"); \
 	for run in local submitted; do python -c '$(CHECK_ACCURACY)' "$$run/summary.json"; done
 

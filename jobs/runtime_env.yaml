@@ -1,5 +1,5 @@
 # The runtime environment of every job here: ray job submit --runtime-env jobs/runtime_env.yaml --working-dir . -- ...
-# The nodes must have ray_gossip's dependencies installed. Its own code is uploaded with the job.
+# The nodes must have ray_gossip installed. From a clone, its code is uploaded, and they need only its dependencies.
 env_vars:
   RAY_JOB_STOP_SIGNAL: SIGINT # makes ray job stop graceful, like Ctrl-C
   RAY_JOB_STOP_WAIT_TIME_S: "60" # until Ray kills the job (default: 3 s); keep it above swarm.stop_s

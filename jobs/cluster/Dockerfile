@@ -8,6 +8,7 @@ WORKDIR /home/ray/ray_gossip
 COPY --chown=ray pyproject.toml constraints.txt README.md LICENSE ./
 COPY --chown=ray ray_gossip ray_gossip
 COPY --chown=ray configs configs
+COPY --chown=ray jobs jobs
 # The image's pyOpenSSL fails with the cryptography that ray_gossip needs, and boto3 imports it, so both are upgraded.
 RUN pip install --no-cache-dir -c constraints.txt --upgrade . pyOpenSSL boto3
 # pip only warns if it breaks a package of the image. Ray's autoscaler needs these to start nodes on AWS and GCP.

@@ -348,6 +348,8 @@ def _add_setup_commands(subparsers: _Subparsers) -> None:
     )
     text = "where to create them (default: the current folder)"
     init.add_argument("folder", nargs="?", type=_parse_folder, default=Path(), metavar="FOLDER", help=text)
+    text = "create configs/ and jobs/ instead: the configs and the job files that the manual uses"
+    init.add_argument("--configs", action="store_true", help=text)
     keys = _add_command(
         subparsers,
         "keys",

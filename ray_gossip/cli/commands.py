@@ -7,7 +7,6 @@ modules only after its config has loaded, so that help and errors appear immedia
 from __future__ import annotations
 
 import contextlib
-import importlib.resources
 import json
 import os
 import shlex
@@ -50,7 +49,8 @@ LOCAL_PEERS_PER_NODE = 8  # its default for gossip.schedule=local, which needs s
 OPTION_KEYS = [key for key, meaning in flags_by_key(Config).items() if meaning.option]
 
 _MAX_FAULTS_PER_PEER_HOUR = 3600
-_TEMPLATES = ("config.yaml", "train.py")
+# In the repository, its configs/ and jobs/ are links to the top folders. A wheel has their files.
+_TEMPLATES = Path(__file__).with_name("templates")
 
 
 def handle_train(options: Namespace, stop: GracefulStop) -> int:
@@ -313,17 +313,31 @@ def handle_data_prepare(options: Namespace, _: GracefulStop) -> int:
 
 def handle_init(options: Namespace, _: GracefulStop) -> int:
     folder: Path = options.folder
-    paths = [folder / name for name in _TEMPLATES]
-    templates = importlib.resources.files("ray_gossip.cli") / "templates"
+    names, first_config = ("config.yaml", "train.py"), "config.yaml"
+    if options.configs:
+        names, first_config = ("configs", "jobs"), "configs/quickstart.yaml"
+    paths = [folder / name for name in names]
+
     with reraise_as_config_error(f"cannot write to {folder}"):
-        for path in paths:
-            if path.exists():
-                raise ConfigError(f"{path} already exists: move it away, or name another folder")
-        for path in paths:
-            write_atomically(path, (templates / path.name).read_bytes())
+        files = {file: source for path in paths for file, source in _template_files(_TEMPLATES / path.name, path)}
+        for file in files:
+            if file.exists():
+                raise ConfigError(f"{file} already exists: move it away, or name another folder")
+        for file, source in files.items():
+            write_atomically(file, source.read_bytes())
+
     cd = "" if folder == Path() else f"cd {shlex.quote(str(folder))} && "
-    print(f"wrote {' and '.join(map(str, paths))}; next: {cd}ray-gossip train config.yaml")
+    print(f"wrote {' and '.join(map(str, paths))}; next: {cd}ray-gossip train {first_config}")
     return 0
+
+
+def _template_files(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:
+    """Yields the target and the source of a file, or of each file in a folder."""
+    if not source.is_dir():
+        yield target, source
+    elif source.name != "__pycache__":
+        for each in sorted(source.iterdir()):
+            yield from _template_files(each, target / each.name)
 
 
 def handle_keys(options: Namespace, _: GracefulStop) -> int:

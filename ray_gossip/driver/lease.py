@@ -293,7 +293,8 @@ def source_digest() -> str:
     """Returns a digest of this package's code. The version number stays the same between two releases."""
     package = Path(__file__).parents[1]
     digest = hashlib.sha256()
-    for path in sorted(package.rglob("*.py")):
+    templates = package / "cli" / "templates"  # in a clone they have links, which rglob does not follow
+    for path in sorted(each for each in package.rglob("*.py") if templates not in each.parents):
         digest.update(f"{path.relative_to(package)}".encode() + path.read_bytes())
     return digest.hexdigest()
 

@@ -1,6 +1,8 @@
 """Config files and overrides, their error messages, `ray-gossip keys` and `ray-gossip init`."""
 
 import re
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -278,6 +280,38 @@ def test_init_writes_config_and_training_loop_and_prints_next_command(tmp_path, 
     compile((tmp_path / "train.py").read_text(), "train.py", "exec")
     assert cli.main(["init", "a b/c"]) == 0
     assert "cd 'a b/c' && ray-gossip train" in capsys.readouterr().out
+
+
+def shipped_files(root):
+    files = [path for name in ("configs", "jobs") for path in (root / name).rglob("*") if path.is_file()]
+    return {path.relative_to(root): path.read_bytes() for path in files if path.suffix != ".pyc"}
+
+
+def test_init_writes_the_shipped_configs_and_jobs_but_overwrites_none(tmp_path, capsys):
+    (tmp_path / "jobs").mkdir()
+    (tmp_path / "jobs/tune.py").write_text("mine")
+    assert cli.main(["init", "--configs", str(tmp_path)]) == 2
+    assert "tune.py already exists" in capsys.readouterr().err
+    assert not (tmp_path / "configs").exists()
+
+    (tmp_path / "jobs/tune.py").unlink()
+    assert cli.main(["init", "--configs", str(tmp_path)]) == 0
+    assert "ray-gossip train configs/quickstart.yaml" in capsys.readouterr().out
+    assert shipped_files(tmp_path) == shipped_files(Path(__file__).parents[3])
+
+
+@pytest.mark.thorough
+def test_wheel_has_the_shipped_configs_and_jobs(tmp_path):
+    root, source = Path(__file__).parents[3], tmp_path / "source"
+    for name in ("ray_gossip", "configs", "jobs"):
+        shutil.copytree(root / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(root / name, source)
+    build = "from setuptools.build_meta import build_wheel; build_wheel('..')"
+    subprocess.run([sys.executable, "-c", build], cwd=source, check=True, capture_output=True)
+
+    shutil.unpack_archive(next(tmp_path.glob("*.whl")), tmp_path / "installed", "zip")
+    assert shipped_files(tmp_path / "installed/ray_gossip/cli/templates") == shipped_files(root)
 
 
 def test_init_rejects_existing_files_and_unwritable_folder(tmp_path, monkeypatch, capsys):
