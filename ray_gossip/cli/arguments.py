@@ -348,6 +348,8 @@ def _add_setup_commands(subparsers: _Subparsers) -> None:
     )
     text = "where to create them (default: the current folder)"
     init.add_argument("folder", nargs="?", type=_parse_folder, default=Path(), metavar="FOLDER", help=text)
+    text = "create configs/ and jobs/ instead: the configs and the job files that the manual uses"
+    init.add_argument("--configs", action="store_true", help=text)
     keys = _add_command(
         subparsers,
         "keys",
@@ -457,7 +459,8 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         description="Print a line for each image: its path, its class and the probability, separated by tabs.",
         epilog="example: ray-gossip predict runs/photos cat.jpg more-photos/",
     )
-    predict.add_argument("run", metavar="RUN_DIR", help="folder, URI or job id of a finished run")
+    text = "folder, URI or job id of a finished run; RUN_DIR/checkpoints or RUN_DIR/checkpoints/N; or an export"
+    predict.add_argument("run", metavar="RUN_DIR", help=text)
     _add_address_option(predict)
     predict.add_argument("images", nargs="+", metavar="IMAGE", help="an image, or a folder of images")
 

@@ -20,6 +20,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from ray_gossip.api.stored_checkpoints import read_checkpoint_model, reading_checkpoints
 from ray_gossip.checkpoints.export_path import check_export_path
 from ray_gossip.checkpoints.manifest import (
     describe_checkpoint_damage,
@@ -29,7 +30,7 @@ from ray_gossip.checkpoints.parting import list_checkpoints
 from ray_gossip.config.loading import dotted_items
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.driver.resume import checkpoint_place
-from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
+from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
 from ray_gossip.system.folders import has_dead_driver
@@ -45,9 +46,9 @@ from ray_gossip.telemetry.outputs.status_text import (
     indirect_connection_lines,
     result_lines,
 )
-from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, read_run_config, replay_run
+from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, replay_run
 from ray_gossip.telemetry.run_log import dump_json
-from ray_gossip.telemetry.state.summary import mean_metrics
+from ray_gossip.telemetry.state.summary import describe_provenance, mean_metrics
 from ray_gossip.telemetry.state.swarm_state import SwarmState
 from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds
 from ray_gossip.text import format_count
@@ -151,28 +152,48 @@ def show_status_as_json(run_dir: Path, stream: TextIO) -> int:
 
 
 def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int:
-    """Prints the results of runs side by side, and the keys in which they differ. Returns the highest exit code."""
-    statuses, results, configs, code = [], [], [], HEALTHY
+    """Prints the results of runs side by side, and the keys, code and devices in which they differ.
+
+    Returns:
+        The highest exit code.
+    """
+    statuses, results, inputs = [], [], []
+    code = HEALTHY
     for place in places:
         with open_run(_run_to_compare(place)) as (run_dir, _):
-            statuses.append(status_as_json(run := replay_run(run_dir)))
+            run = replay_run(run_dir)
+            statuses.append(status_as_json(run))
         code = max(code, status_exit_code(run))
-        summary = {key: value for key, value in (run.summary or {}).items() if key in _COMPARED and value is not None}
-        peers = mean_metrics(peer.latest_metrics for peer in run.state.peers.values() if not peer.lost)
-        results.append(dict(dotted_items({"status": statuses[-1]["stands"], **summary, "peers": peers})))
-        configs.append(dict(dotted_items(mask_secrets(run.config.model_dump(mode="json")))))
+        results.append(_compared_results(run, status=statuses[-1]["stands"]))
+        inputs.append(_compared_inputs(run))
     if as_json:
         print(dump_json({"runs": statuses}, ensure_ascii=True), file=stream)
         return code
-    rows = {"run": [status["run_dir"] for status in statuses]}
-    rows |= {key: [format_value(each.get(key, "-")) for each in results] for result in results for key in result}
-    settings = {key: [str(each.get(key, "-")) for each in configs] for config in configs for key in config}
-    rows |= {key: values for key, values in settings.items() if len(set(values)) > 1}
+
+    rows = {"run": [status["run_dir"] for status in statuses]} | _side_by_side(results)
+    rows |= {key: values for key, values in _side_by_side(inputs).items() if len(set(values)) > 1}
     table = Table.grid(padding=(0, 2))
     for key, values in rows.items():
         table.add_row(*(Text(to_masked_printable_line(cell), overflow="fold") for cell in (key, *values)))
     open_console(stream).print(table)
     return code
+
+
+def _compared_results(run: ReplayedRun, *, status: str) -> dict[str, str]:
+    summary = {key: value for key, value in (run.summary or {}).items() if key in _COMPARED and value is not None}
+    peers = mean_metrics(peer.latest_metrics for peer in run.state.peers.values() if not peer.lost)
+    return {key: format_value(value) for key, value in dotted_items({"status": status, **summary, "peers": peers})}
+
+
+def _compared_inputs(run: ReplayedRun) -> dict[str, str]:
+    provenance = describe_provenance(run.state)
+    inputs = {key: str(value) for key, value in dotted_items(mask_secrets(run.config.model_dump(mode="json")))}
+    inputs |= {key: ", ".join(provenance[key]) for key in ("commits", "devices") if provenance[key]}
+    return inputs | {f"versions.{name}": version for name, version in provenance["versions"].items()}
+
+
+def _side_by_side(columns: Sequence[dict[str, str]]) -> dict[str, list[str]]:
+    return {key: [each.get(key, "-") for each in columns] for column in columns for key in column}
 
 
 def _run_to_compare(place: str) -> str:
@@ -209,7 +230,7 @@ def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
     notices: list[str] = []
-    with _reading_checkpoints(run_dir) as place:
+    with reading_checkpoints(run_dir) as place:
         # a newer one may appear while these are read
         latest = latest_committed_step(place) if place is not None else None
         manifests = list_checkpoints(place, notices=notices) if place is not None else []
@@ -243,36 +264,13 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None) -> str:
     Raises:
         UserError: there is no such checkpoint, or the file cannot be written.
     """
-    from ray_gossip.checkpoints.export import export_averaged_model  # loads torch
+    from ray_gossip.checkpoints.export import write_export  # loads torch
 
     check_export_path(path)
-    with _reading_checkpoints(run_dir) as place:
-        manifests = list_checkpoints(place) if place is not None else []
-    candidates = [each for each in manifests if step in (None, each.mark)]
-    valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
-    if place is None or valid is None:
-        which = "checkpoint" if step is None else f"checkpoint {step}"
-        command = run_command("checkpoints", location(run_dir))
-        raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
+    state, manifest = read_checkpoint_model(run_dir, step)
     with reraise_as_config_error(f"--export {path}"):
-        export_averaged_model(place, valid, path)
-    return f"the model of checkpoint {valid.mark}, the mean of {format_count(len(valid.peers), 'peer')}"
-
-
-@contextlib.contextmanager
-def _reading_checkpoints(run_dir: Path) -> Iterator[str | None]:
-    """Yields where a run's checkpoints are. Raises UserError if config.yaml lacks their password, or a read fails."""
-    config = read_run_config(run_dir)
-    if is_uri(saved := config.checkpoint.place or "") and MASK in saved:
-        raise ConfigError(
-            f"checkpoint.place={saved} needs a secret, which runs do not save: remove the credentials from it in "
-            f"{run_dir / 'config.yaml'}, and give them as environment variables"
-        )
-    place = checkpoint_place(config, run_dir)
-    try:
-        yield place
-    except OSError as error:
-        raise UserError(f"the checkpoints in {place} cannot be read: {to_masked_printable_line(str(error))}") from None
+        write_export(state, path)
+    return f"the model of checkpoint {manifest.mark}, the mean of {format_count(len(manifest.peers), 'peer')}"
 
 
 def status_exit_code(run: ReplayedRun) -> int:
@@ -307,6 +305,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "plain_mean": "".join(state.plain_mean_lines()) or None,
         "slow_peers": state.slow_peer_lines(),
         "indirect_connections": state.indirect_connections(),
+        **describe_provenance(state),
         "peers": [
             {
                 "peer_index": peer.peer_index,

@@ -1,4 +1,4 @@
-"""Builds and writes the results of a sweep: `report.json`, `results.csv`, `best.yaml` and the pictures."""
+"""Builds and writes the results of a sweep: `report.json`, the tables, `best.yaml` and the pictures."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from ray_gossip.checkpoints.manifest import latest_committed_step
 from ray_gossip.config.loading import dump_changes, replace_values
+from ray_gossip.driver.resume import CHECKPOINTS
 from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.migrations.sweeps import trials_of_outdated_report
 from ray_gossip.system import storage
@@ -27,10 +29,10 @@ from ray_gossip.tuning.conditions import RATE_KEY, format_condition
 from ray_gossip.tuning.importance import hyperparameter_importance, scores_at_equal_steps
 from ray_gossip.tuning.names import format_point
 from ray_gossip.tuning.outcome import ENDS, Outcome, Ranking, Setting, distinct_trials, pareto_front, rank_conditions
-from ray_gossip.tuning.results_csv import format_results_csv
 from ray_gossip.tuning.settings import is_maximized, objective_metric_name
 from ray_gossip.tuning.sweep import (
     BEST_FILE,
+    CURVES_FILE,
     LIVE_REPORT_FILE,
     REPORT_FILE,
     REPORT_FILES,
@@ -39,6 +41,7 @@ from ray_gossip.tuning.sweep import (
     Sweep,
     load_saved_sweep,
 )
+from ray_gossip.tuning.tables import write_curves_csv, write_results_csv
 from ray_gossip.tuning.verdict import Verdict, build_verdict
 
 Report = dict[str, Any]
@@ -82,8 +85,9 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     sweep = sweep.with_masked_secrets()
     rankings = rank_conditions(sweep, outcomes)
     verdict = build_verdict(sweep, rankings)
-    texts = {RESULTS_FILE: format_results_csv(sweep, rankings), **_best_config_files(sweep, rankings, verdict)}
-    for name, text in texts.items():
+    write_results_csv(sweep, rankings, folder / RESULTS_FILE)
+    write_curves_csv(sweep, rankings, folder / CURVES_FILE)
+    for name, text in _best_config_files(sweep, rankings, verdict).items():
         write_atomically(folder / name, text.encode(errors="backslashreplace"))
 
     pictures = draw_plots(sweep, rankings)
@@ -95,7 +99,8 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     report |= {
         "importance": hyperparameter_importance(sweep, trials),
         "importance_metric": scores_at_equal_steps(sweep, trials).name,
-        "files": [REPORT_FILE, RESULTS_FILE, *pictures],
+        "resumable": [*dict.fromkeys(filter(None, (_resumable_trial(each.best, place) for each in rankings)))],
+        "files": [REPORT_FILE, RESULTS_FILE, CURVES_FILE, *pictures],
     }
     report_json = dump_json(report, indent=2)
     write_atomically(folder / REPORT_FILE, f"{report_json}\n".encode(errors="backslashreplace"))
@@ -105,6 +110,15 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     write_first_screen(cards, [*verdict.lines, *report["assumptions"]], place=place, folder=folder)
     write_final_rows(sweep, rankings, place=place, folder=folder)
     return dict(json.loads(report_json))
+
+
+def _resumable_trial(setting: Setting | None, place: str) -> str | None:
+    """Returns the trial of a setting that has kept its checkpoints, if there is one."""
+    for trial in setting.in_order if setting is not None else ():
+        checkpoints = storage.join_path(storage.join_path(place, trial.name), CHECKPOINTS)
+        if trial.has_trained_without_failing and latest_committed_step(checkpoints) is not None:
+            return trial.name
+    return None
 
 
 def write_live_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> None:
