@@ -7,11 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from ray_gossip.telemetry.outputs.curves import BANDS, PEERS, ROUNDS
+from ray_gossip.telemetry.outputs.curves import is_repeated_curve
 from ray_gossip.telemetry.outputs.event_file import read_last_valid_step, read_scalar_events
 
 CURVES_FILE = "curves.csv"
-_DERIVED_GROUPS = (f"{PEERS}/", f"{ROUNDS}/", f"{BANDS}/")  # these show the other curves once more
 
 
 class CurvePoint(NamedTuple):
@@ -49,6 +48,6 @@ def _read_valid_points(files: list[Path]) -> Iterator[CurvePoint]:
 
         for event, _ in read_scalar_events(path):
             for tag, value in event.values.items():
-                if event.step <= last_valid_step and not tag.startswith(_DERIVED_GROUPS):
+                if event.step <= last_valid_step and not is_repeated_curve(tag):
                     rounded = float(f"{value:.7g}")  # TensorBoard stores float32, so 0.1 would be 0.10000000149
                     yield CurvePoint(source, tag, event.step, rounded, round(event.wall_time, 3))

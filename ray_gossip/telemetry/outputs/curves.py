@@ -52,6 +52,12 @@ _OWN_GROUPS = (f"{PEERS}/", f"{ROUNDS}/", f"{BANDS}/", f"{_REPORTED}/", "round/"
 _OWN_TAGS = ("train/lr", "train/samples_per_s", "train/data_wait_share", "config", "summary")
 
 
+def is_repeated_curve(tag: str) -> bool:
+    """Returns whether a curve only shows others once more."""
+    is_overview = tag in _PEER_OVERVIEW.values() or tag in _SWARM_OVERVIEW.values()
+    return is_overview or tag.startswith((f"{PEERS}/", f"{BANDS}/"))
+
+
 def mean_min_max_tags(tag: str) -> tuple[str, str, str]:
     """Returns the tags of the mean, the minimum and the maximum over the peers.
 

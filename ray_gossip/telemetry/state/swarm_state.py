@@ -389,6 +389,8 @@ class SwarmState:
                 self.samples += record.samples - peer.progress.samples if peer.progress else 0
                 if peer.progress is None or peer.progress.local_step != record.local_step:
                     peer.last_step_at = record.wall_time
+                elif record.loss is None:  # it has taken no step since, so its loss is still the latest
+                    record = replace(record, loss=peer.progress.loss)
                 if record.work is not None:
                     self._count_work(record.work, peer)
                 if record.swarm_step is not None and (record.peer_index in self.initial_peers or len(self.peers) == 1):

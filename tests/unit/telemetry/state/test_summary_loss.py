@@ -49,3 +49,9 @@ def test_work_is_missing_if_last_peer_that_trained_was_lost(last_step_at, num_mi
     records = [working(0, 1, 1000, 100, 50, 0), finished(0), working(1, 9, 1000, 600, 550, 0, wall_time=last_step_at)]
     fold(state := a_swarm(2), [*records, lost(1)])
     assert state.num_samples_left_by_lost_peers() == num_missing
+
+
+def test_last_progress_without_a_further_step_keeps_the_training_loss():
+    state = a_swarm(1)
+    fold(state, [started(0), progress(0, 10, loss=0.25), progress(0, 10, loss=None)])
+    assert state.peers[0].loss == 0.25
