@@ -6,6 +6,7 @@ import codecs
 import glob
 import json
 import os
+import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,7 +36,7 @@ def read_text(path: Any = None, *, length: int = 32, encoding: str | None = None
     if not list_paths(path):
         raise ConfigError("there is no text: set data.args.path to a file, a folder or a list of them")
     if not isinstance(length, int) or length < 1:
-        raise ConfigError(f"data.args.length={length}: give 1 or more")
+        raise ConfigError(f"data.args.length={length}: give a whole number, 1 or more")
 
     encoded = bytearray()
     empty = []
@@ -107,7 +108,17 @@ def _read_file(file: Path, encoding: str | None) -> str:
         raise DataError(f"{problem} (it has zero bytes): {fix}")
     if encoding and (other := _find_contradicting_unicode(file, text)):
         raise DataError(f"{file} is {other}, but data.args.encoding={name}: save all files in one, and name that")
+    if codecs.lookup(name).name.startswith("utf-16") and _is_other_than_utf16(file.read_bytes(), text):
+        raise DataError(f"{problem} (at least a part of it is in another encoding): {fix}")
     return text.replace("\ufeff", "")  # files that were joined have several byte order marks
+
+
+def _is_other_than_utf16(stored: bytes, text: str) -> bool:
+    """Almost any bytes are valid UTF-16. Words of one byte a letter, or lost line ends, give others away."""
+    has_narrow_words = re.search(rb"[A-Za-z](?: [A-Za-z]{2,12}){4}", stored) is not None
+    has_mark = stored.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    has_lost_line_ends = not has_mark and b"\n" in stored and "\n" not in text
+    return has_narrow_words or has_lost_line_ends
 
 
 def _find_contradicting_unicode(file: Path, text: str) -> str:

@@ -110,8 +110,11 @@ def test_utf_8_is_not_misread_in_the_encoding_of_other_files(tmp_path, text, enc
         (f"\ufeff{RUSSIAN}".encode("utf-16-be"), "utf-16-le", "is UTF-16"),
         (("吾輩は猫" * 100).encode("utf-16"), "latin-1", "is UTF-16"),
         (b"\xef\xbb\xbf" + TEXT.encode("cp1252"), "cp1252", "is UTF-8"),
+        (RUSSIAN.encode("cp1251").replace(b" ", b"\n")[:100], "utf-16-le", "is not plain text in utf-16-le"),
+        (("We met here.\n" * 50).encode("utf-16-be"), "utf-16-le", "in another encoding"),
+        (RUSSIAN.encode("utf-16") + b"and then we all went home\n", "utf-16", "in another encoding"),
     ],
-    ids=["stray byte", "other order", "wide", "mark"],
+    ids=["stray byte", "other order", "wide", "mark", "narrow", "other order without mark", "appended"],
 )
 def test_file_that_contradicts_the_named_encoding_is_refused(tmp_path, stored, encoding, message):
     with pytest.raises(DataError, match=message):
