@@ -54,6 +54,7 @@ EXCLUSIVE_KEYS = [
     for pair in itertools.permutations(keys, 2)
 ]
 _PATH_KEYS = {key for key, field, _ in walk_keys(Config) if Path in get_args(field.annotation)}
+_NAME_KEYS = {"tracking.project", "tracking.group"}  # 1.10 is another name than 1.1
 
 
 def replace_values(config: Config, values: Mapping[str, Any]) -> Config:
@@ -160,6 +161,7 @@ def read_yaml(text: str, *, known_keys: Collection[str] | None = None) -> Any:
                 for key, value in root.value
                 if value not in aliased or key.tag == f"{_TAG}merge" or str(key.value) in known_keys
             ]
+            _keep_names_as_text(root)
         return None if root is None else _expand_aliases(loader.construct_document(root), nodes_left=[_MAX_NODES])
     except yaml.MarkedYAMLError as error:
         raise YamlError(
@@ -259,6 +261,17 @@ def _find_aliased_yaml_nodes(root: Node | None) -> set[Node | None]:
         elif isinstance(node, SequenceNode):
             nodes += node.value
     return aliased
+
+
+def _keep_names_as_text(root: MappingNode) -> None:
+    """Keeps the spelling of names that look like numbers."""
+    for section, entries in root.value:
+        if not isinstance(section, ScalarNode) or not isinstance(entries, MappingNode):
+            continue
+        for index, (key, value) in enumerate(entries.value):
+            is_name = isinstance(key, ScalarNode) and f"{section.value}.{key.value}" in _NAME_KEYS
+            if is_name and value.tag in (f"{_TAG}int", f"{_TAG}float"):
+                entries.value[index] = key, ScalarNode(f"{_TAG}str", value.value)
 
 
 def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any:
@@ -559,7 +572,7 @@ def _parse_override(override: str) -> Tree:
         raise ConfigError(
             f"{key}: cannot read {masked_repr(text)} as YAML: {error.problem}; if it is a string, put it in quotes"
         ) from None
-    if key in _PATH_KEYS and type(value) in (int, float):  # a folder may be called 2024, or 007
+    if key in _PATH_KEYS | _NAME_KEYS and type(value) in (int, float):  # a folder may be called 2024, or 007
         value = text.strip()
 
     for name in reversed(names):

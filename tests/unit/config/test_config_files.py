@@ -183,3 +183,10 @@ def test_tensorboard_shows_config_verbatim() -> None:
     page = markdown_to_safe_html(config_text_panel(config).tensor.string_val[0])
     assert dump(config) in html.unescape(page)
     assert texts["a"] in dump(config)
+
+
+@pytest.mark.parametrize("name", ["1.10", "1e-3", "2027_01_09", "007"])
+def test_tracker_name_that_looks_like_a_number_keeps_its_spelling(tmp_path, name):
+    (file := tmp_path / "config.yaml").write_text(f"tracking:\n  group: {name}\n")
+    tracking = load(file, [f"tracking.project={name}"]).tracking
+    assert (tracking.group, tracking.project) == (name, name)
