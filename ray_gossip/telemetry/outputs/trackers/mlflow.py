@@ -6,6 +6,7 @@ then drops the batch, logs the URI with its password, and keeps the process from
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -22,6 +23,7 @@ from ray_gossip.telemetry.outputs.trackers.tracker import DEFAULT_PROJECT, Entry
 
 _KEY_TAG = "ray_gossip.key"
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
+_PROBE_S = 5.0
 _MAX_NAME_LENGTH = 240  # a little below MLflow's limit
 _MAX_TEXT_LENGTH = 5000  # likewise
 _MAX_REPEATED_POINTS = 100  # MLflow 3.8 refuses a larger batch if it has some of the points (mlflow/mlflow#20807)
@@ -43,6 +45,7 @@ class MlflowTracker(Tracker):
 
         set_default_env_vars({"MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true"})  # it would have the password
         uri = _server_uri(settings)
+        _raise_if_unreachable(uri)
         self._client = MlflowClient(uri)
         run = self._find_or_create_run(entry, settings)
         self.entry_id = run.info.run_id
@@ -131,6 +134,16 @@ def valid_name(name: str) -> str:
     if name and valid == name:
         return name
     return f"{valid} {zlib.crc32(name.encode(errors='replace')):08x}"
+
+
+def _raise_if_unreachable(uri: str) -> None:
+    """The client would name the cause, such as a mistyped port, only after its four minutes."""
+    import requests
+
+    if uri.startswith("http"):
+        # The client may have its own certificates and a longer timeout.
+        with contextlib.suppress(requests.exceptions.SSLError, requests.Timeout):
+            requests.head(uri, timeout=_PROBE_S)
 
 
 def _server_uri(settings: TrackingConfig) -> str:

@@ -132,11 +132,14 @@ class Upload:
                     self._send_to(tracker)
                 return
             except Exception as error:  # no error of a tracker may end the run; `take_notices` reports it
-                self._error = first_line(_root_cause(error))
+                cause = _root_cause(error)
+                self._error = first_line(cause)
                 _LOG.info("%s has failed: %s", self._tracker, to_masked_printable_line(self._error))
 
             if not self._has_run_ended.is_set():
                 self._has_run_ended.wait(_RECONNECT_S)
+            elif isinstance(cause, ConnectionError):  # the server may only be restarting
+                time.sleep(_INTERVAL_S)
             elif time.monotonic() - began_at < _REFUSAL_S:
                 num_refusals += 1
                 time.sleep(_INTERVAL_S)

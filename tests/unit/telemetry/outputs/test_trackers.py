@@ -205,6 +205,17 @@ def test_run_does_not_wait_for_tracker_that_refuses_its_login(tracker, wandb, tm
     assert f"{tracker} has failed" in warnings(tmp_path)[-1]
 
 
+@pytest.mark.slow
+def test_mistyped_port_of_mlflow_is_named_while_the_run_lasts(tmp_path):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        uri = f"tracking.mlflow_uri=http://me:{PASSWORD}@127.0.0.1:{unused.getsockname()[1]}"
+        with open_log(tmp_path, "tracking.to=mlflow", uri, "tracking.wait_s=1") as log:
+            wait_for(lambda: log.write(reported(0, 1, 0.5)) or warnings(tmp_path), within_s=25.0, what="the notice")
+    assert "mlflow has failed (Connection refused)" in warnings(tmp_path)[0]
+    assert files_with(PASSWORD, tmp_path) == []
+
+
 @pytest.fixture
 def wandb(monkeypatch):
     with serve_flaky(WandbBackend()) as server:
