@@ -121,6 +121,9 @@ class RemotePeer:
     def send(self, function: Callable[..., Any], *arguments: Any) -> None:
         self._connection.send((function, arguments))
 
+    def has_answered(self) -> bool:
+        return self._connection.poll()
+
     def receive(self, timeout: float = CALL_S) -> Any:
         if not self._connection.poll(timeout):
             raise TimeoutError(f"a peer did not answer within {timeout} s")

@@ -184,7 +184,7 @@ def take_saved_gain(peer):
 
 
 def serve_model(peer):
-    peer.engine.snapshot.serve_model_requests(peer.step, within_s=10.0)
+    peer.engine.snapshot.serve_model_requests(peer.step)
 
 
 def join_and_get_gain(peer):
@@ -203,7 +203,12 @@ def test_peer_that_joins_or_resumes_gets_the_gains():
         try:
             late.receive(START_S)
             late.send(join_and_get_gain)
-            peers.call_all(serve_model)
+
+            def serve_and_look():  # a donor that has stopped serving would send its weights without the gains
+                peers.call_all(serve_model)
+                return late.has_answered()
+
+            wait_until(serve_and_look)
             assert late.receive(START_S) == pytest.approx(gain, rel=1e-3)
         finally:
             late.close()
