@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from ray_gossip.loop.shard import shard_of
     from ray_gossip.loop.torchrun import join_torchrun
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 __all__ = [
     "ConfigError",
     "DataError",
