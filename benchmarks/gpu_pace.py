@@ -1,9 +1,9 @@
 """Shows how well a swarm with default settings learns at a GPU's pace. It needs no GPU.
 
 In the simulation, a small model learns for real, while its steps, its arithmetic of rounds and its all-reduces take the
-times of a large model on an H200; docs/evidence.md says which of them are estimates. Links are slower by the ratio of
-the two models' sizes. Peers have a GPU each, or take turns on one. One process that accumulates the batches of all
-peers stands for DDP.
+times of a large model on an H200; docs/benchmarks/README.md says which of them are estimates. Links are slower by the
+ratio of the two models' sizes. Peers have a GPU each, or take turns on one. One process that accumulates the batches of
+all peers stands for DDP.
 
 Targets: with ResNet-18's times, peers average at every step, and end within a point of DDP. With GPT-2's times, no link
 gives a loss that is more than 0.02 above that of a slower one.

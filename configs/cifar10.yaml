@@ -7,7 +7,7 @@
 # average covers as much as this one of 14.
 #
 # On one H200, a single peer with a batch of 512 reached 91.2 % in 55 epochs, on a JPEG copy of the images. Neither all
-# 200 epochs nor eight peers with a round at every step have run on a GPU; see docs/evidence.md.
+# 200 epochs nor eight peers with a round at every step have run on a GPU; see docs/benchmarks/README.md.
 #
 # Four GPUs: swarm.num_peers=4 data.batch_size=128
 # One GPU:   swarm.num_peers=4 data.batch_size=128 swarm.gpus_per_peer=0.25

@@ -51,7 +51,6 @@ _CONTENTS = {
         "limits",
         "security",
         "benchmarks/README",
-        "evidence",
         "../CHANGELOG",
     ],
     "Internals": ["protocol", "../ARCHITECTURE", "../CONTRIBUTING"],
