@@ -10,6 +10,12 @@ swarm:
   num_peers: 8
   cpus_per_peer: 2
   gpus_per_peer: 1
+gossip:  # a fixed pace and fixed bits, so that the load of the machines decides nothing
+  steps: 1
+  delay: 1
+  compression: 4bit
+faults:
+  absent_share: 0.25  # the minimum acts only while peers are absent. best.yaml leaves this out
 data:
   name: cifar10
   root: ~/data
@@ -23,13 +29,13 @@ optimizer:
   weight_decay: 5.0e-4
   warmup_steps: 200
 train:
-  epochs: 30
+  local_steps: 2640  # 30 epochs. With `epochs`, timing would decide which peer gets which samples
   eval_every: 250
   precision: bf16
 space:
   gossip.group_size: {grid: [2, 4, 8]}
   gossip.alpha: {grid: [0.25, 0.5, 1.0]}
-  gossip.min_group_size: {choice: [2, 4]}  # varied only if peers go missing, as with faults.plan
+  gossip.min_group_size: {grid: [2, 4]}  # 4 is skipped for pairs
 tune:
   scheduler: none  # so that each setting is in effects.png
   baselines: [ddp]

@@ -6,6 +6,12 @@
 swarm:
   num_peers: 8
   cpus_per_peer: 0.25
+gossip:  # a fixed pace and fixed bits, so that the load of the machines decides nothing
+  steps: 1
+  delay: 0
+  compression: 4bit
+faults:
+  absent_share: 0.25  # the minimum acts only while peers are absent. best.yaml leaves this out
 data:
   name: cifar10
   root: ~/data
@@ -24,12 +30,13 @@ optimizer:
   schedule: linear
   warmup_steps: 40
 train:
-  epochs: 2
+  local_steps: 350  # two epochs. With `epochs`, timing would decide which peer gets which samples
   label_smoothing: 0.2
   eval_every: 120
   eval_samples: 500
 space:
   gossip.group_size: {grid: [2, 4, 8]}
+  gossip.min_group_size: {grid: [2, 4]}  # 4 is skipped for pairs
   gossip.alpha: {grid: [0.25, 0.5, 1.0]}
 tune:
   scheduler: none  # so that each setting is in effects.png

@@ -10,21 +10,19 @@ gossip:
   group_size: 4
   steps: 10  # auto would choose another pace for each trial
   delay: 0
-  matchmaking_s: 0.05  # shorter than a pause of the slow peer, so groups often lack it, and min_group_size decides
 data:
   holdout: 0.2
   shards: label_sorted  # a peer learns most classes only from the others, so slow mixing costs accuracy
 model:
   name: mlp
 train:
-  steps: 250
+  local_steps: 250
   eval_every: 125
 faults:
-  plan: [{kind: slow, peer: 3, at_round: 0, for_s: 60}]
+  absent_share: 0.25  # the minimum acts only while peers are absent
 space:
   gossip.group_size: {grid: [2, 4]}
   gossip.min_group_size: {grid: [2, 4]}  # 4 is skipped for pairs
   gossip.alpha: {grid: [0.25, 1.0]}
 tune:
   objectives: [merged_loss, merged_accuracy]
-  max_concurrent: 1  # the load of another trial would make more peers late

@@ -1,10 +1,14 @@
 # ray-gossip tune configs/tune_groups.yaml data.args.path=input.txt
 #
-# Eight peers train a small GPT on your text, with three group sizes and two values of alpha. All other gossip settings
-# are the defaults. It needs no GPU. docs/groups.md explains the keys.
+# Eight peers train a small GPT on your text, with three group sizes and two values of alpha. It needs no GPU.
+# docs/groups.md explains the keys.
 swarm:
   num_peers: 8
   cpus_per_peer: 0.25
+gossip:  # a fixed pace and fixed bits, so that the load of the machines decides nothing
+  steps: 1
+  delay: 0
+  compression: 4bit
 data:
   name: text
   args: {length: 32}
@@ -19,7 +23,7 @@ optimizer:
   weight_decay: 0.1
   warmup_steps: 40
 train:
-  steps: 300
+  local_steps: 300
   eval_every: 300
   eval_samples: 100
   clip_norm: 1.0
@@ -30,4 +34,3 @@ tune:
   objectives: [merged_loss, bytes_sent]
   baselines: [ddp]
   seeds: 1
-  max_concurrent: 1  # the load of another trial would change the pace

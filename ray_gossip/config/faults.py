@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
@@ -49,7 +50,18 @@ class FaultsConfig(Section):
     process or libp2p daemon. drop: no network. slow: a third of its speed."""
     for_s: Seconds = 10.0
     """Seconds that drop and slow last."""
+    absent_share: float = Field(0.0, ge=0, lt=1)
+    """The chance that a peer is absent from a round, to try gossip.min_group_size. It then sends no update, and does
+    not move to the mean. The seed decides who is absent when, so a fixed pace still repeats bit for bit. Exact rounds
+    and the final average lack nobody."""
 
     @property
     def is_enabled(self) -> bool:
+        """Whether the driver injects faults. Peers decide by themselves when they are absent."""
         return bool(self.plan or self.per_peer_hour)
+
+    def is_absent(self, *, seed: int, round: int, peer_index: int) -> bool:
+        if not self.absent_share:
+            return False
+        # Python keeps the first number of such a generator the same in all its versions.
+        return random.Random(f"{seed} {round} {peer_index}").random() < self.absent_share

@@ -192,6 +192,13 @@ class Config(Section):
             raise ValueError(
                 f"faults of kind {beyond[0]} need engine=gossip, whose network side is a process of its own"
             )
+        if faults.absent_share and (
+            "hivemind" in (self.engine, self.gossip.schedule) or self.gossip.averages_gradients
+        ):
+            raise ValueError(
+                "faults.absent_share works only with rounds of weights in our own groups, and not with hivemind or "
+                "gossip.average=gradients; leave it out"
+            )
 
 
 AnyConfig = TypeVar("AnyConfig", bound=Config)

@@ -112,6 +112,7 @@ class Code(str, Enum):
 
     # There was nobody to average with.
     SCHEDULED_ALONE = CodeInfo("scheduled alone", is_expected=True)
+    ABSENT = CodeInfo("is absent", "is absent (faults.absent_share)", is_expected=True)
     IS_DONE = CodeInfo("has done its local steps", "has finished training", is_expected=True)
     HAS_LEFT = CodeInfo("has left", final_advice=_WAIT_LONGER, is_expected=True)
     NO_OTHERS = CodeInfo("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)

@@ -17,7 +17,7 @@ from ray_gossip.config.unused_settings import skipped_settings
 
 _REASONS = {
     "gossip.group_size": "values of gossip.group_size give the same groups with this swarm.num_peers",
-    "gossip.min_group_size": "gossip.min_group_size acts only on a group that lacks a member, as with faults.plan",
+    "gossip.min_group_size": "gossip.min_group_size acts only on a group that lacks a member, as with faults.absent_share",
 }
 
 
@@ -64,7 +64,7 @@ def _effective_groups(config: Config) -> dict[str, Any]:
     elif not (may_lose_peers or gossip.exact_every or schedule == "local"):
         size = _largest_group_size(schedule, swarm.num_peers, size, is_quantized=gossip.is_quantized)
 
-    may_lack_members = may_lose_peers or gossip.matchmaking_s is not None
+    may_lack_members = may_lose_peers or config.faults.absent_share > 0 or gossip.matchmaking_s is not None
     own_minimum = gossip.quorum if gossip.averages_gradients else gossip.resolved_min_group_size
     min_size = min(own_minimum, size) if may_lack_members else 2
     return {"schedule": schedule, "group_size": size, "min_group_size": min_size}

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from statistics import median
 
 from ray_gossip.config.schema import Config
-from ray_gossip.tuning.baselines import VARIANT, Point, variant_of
+from ray_gossip.tuning.baselines import VARIANT, Point, baseline_of, variant_of
 from ray_gossip.tuning.hardware import timing_doubts
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, distinct_trials
 from ray_gossip.tuning.settings import COST_OBJECTIVES, TARGET_OBJECTIVES
@@ -78,6 +78,25 @@ def describe_use_of_test_split(sweep: Sweep) -> list[str]:
     if settings.train.loop is not None or settings.data.holdout or not uses_scores:
         return []
     return ["this sweep ranks by the test split, so its best score is too good; set data.holdout=0.1 to avoid that"]
+
+
+def describe_automatic_pace(sweep: Sweep, points: Sequence[Point]) -> list[str]:
+    """Returns a sentence if timing would decide how these points average. In a race, it is meant to."""
+    if not TARGET_OBJECTIVES.isdisjoint(sweep.settings.tune.objectives):
+        return []
+    swarms = (sweep.config(point) for point in points if not baseline_of(point))
+    if not any(map(_has_automatic_pace, swarms)):
+        return []
+    return [
+        "timing will decide the pace of the trials, so their rounds may differ; to compare like with like, set numbers "
+        "as in gossip.steps=1 gossip.delay=0 gossip.compression=4bit"
+    ]
+
+
+def _has_automatic_pace(config: Config) -> bool:
+    gossip = config.gossip
+    has_rounds = min(config.swarm.num_peers, gossip.group_size) > 1
+    return has_rounds and config.engine == "gossip" and not (gossip.averages_gradients or gossip.has_fixed_pace)
 
 
 def find_edges(sweep: Sweep, ranking: Ranking) -> list[str]:

@@ -9,7 +9,7 @@ from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.system.storage import escape_uri, is_uri
 from ray_gossip.telemetry.outputs.status_text import format_labelled_lines
 from ray_gossip.text import format_count
-from ray_gossip.tuning.fairness import describe_use_of_test_split, find_handicaps
+from ray_gossip.tuning.fairness import describe_automatic_pace, describe_use_of_test_split, find_handicaps
 from ray_gossip.tuning.names import format_trial
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.planning import estimate_num_trials, untried_points
@@ -46,7 +46,7 @@ def preview_sweep(sweep: Sweep, *, resumed_place: str | None, stream: TextIO) ->
         length = "" if config.train.loop else f", {config.train.length_setting}"
         lines.append(("trial", f"{format_trial(sweep, point)}: {format_count(config.swarm.num_peers, 'peer')}{length}"))
     notes = [*lines_to_print(notices, sweep.base.silence), *find_handicaps(sweep, points)]
-    notes += describe_use_of_test_split(sweep)
+    notes += [*describe_automatic_pace(sweep, points), *describe_use_of_test_split(sweep)]
     stream.write(format_labelled_lines([*lines, *(("note", each) for each in notes), ("total", summary)]))
     return {"num_trials": num_trials, "points": waiting, "notes": notes}
 

@@ -40,7 +40,7 @@ from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.checkpoint_cleaner import CheckpointCleaner
 from ray_gossip.tuning.controller import adjusted_controller
 from ray_gossip.tuning.delivery import TuneFiles, local_output_folder, update_trackers
-from ray_gossip.tuning.fairness import describe_use_of_test_split, find_handicaps
+from ray_gossip.tuning.fairness import describe_automatic_pace, describe_use_of_test_split, find_handicaps
 from ray_gossip.tuning.hparams import HParamsLogger
 from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
@@ -116,6 +116,7 @@ def run_sweep(
         tuner = _build_tuner(sweep, tune_config, _build_callbacks(masked, searcher, stored, place), place)
 
         remarks = [*find_handicaps(masked, points), *describe_use_of_test_split(masked)]
+        remarks += describe_automatic_pace(masked, points)
         skipped += [Notice.create(text, code="sweep_settings") for text in remarks]
         for line in lines_to_print([*skipped, *notices], sweep.base.silence):
             LOG.info(line)

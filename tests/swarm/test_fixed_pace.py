@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from ray_gossip import GossipDataParallel
+from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.swarm.codec.kernel_cache import FOLDER_VARIABLE
 from tests.load import busy_cores
 from tests.swarm.torch_jobs import run_job
@@ -104,6 +105,46 @@ def test_own_groups_with_peers_that_sit_out_equal_the_same_means_in_one_process(
     assert [each.result[1]["averaged"] for each in ranks] == [8, 8, 8, 4]
     for each in ranks:
         assert (torch.from_numpy(each.result[0]) - expected).abs().max() < 1e-5
+
+
+def train_with_absences(rank, config, slow_rank):
+    model = GossipDataParallel(build_model(), config=config)
+    for _ in take_steps(model, rank, 60):
+        time.sleep(0.01 if rank == slow_rank else 0.0)
+    model.peer.leave()
+    return weights_of(model).numpy(), dict(model.peer.rounds)
+
+
+@pytest.mark.parametrize(("minimum", "compression", "tolerance"), [(2, "8bit", 1e-3), (3, "none", 1e-5)])
+def test_absent_peers_keep_their_weights_and_count_as_missing(minimum, compression, tolerance):
+    faults = FaultsConfig(absent_share=0.4)
+    models, num_averaged = [build_model() for _ in range(NUM_PEERS)], [0] * NUM_PEERS
+    loops = [take_steps(model, rank, 60) for rank, model in enumerate(models)]
+    for step, _ in enumerate(zip(*loops, strict=True)):
+        present = [rank for rank in range(NUM_PEERS) if not faults.is_absent(seed=7, round=step // 5, peer_index=rank)]
+        if step % 5 == 4 and len(present) >= minimum:
+            mean = torch.stack([weights_of(models[rank]) for rank in present]).mean(0)
+            for rank in present:
+                nn.utils.vector_to_parameters(mean.clone(), models[rank].parameters())
+                num_averaged[rank] += 1
+    expected = torch.stack([*map(weights_of, models)]).mean(0)
+
+    gossip = {"steps": 5, "delay": 0, "min_group_size": minimum, "compression": compression}
+    config = {"seed": 7, "gossip": gossip, "faults": {"absent_share": faults.absent_share}}
+    ranks = run_job(train_with_absences, config, 3, machines=(NUM_PEERS,))
+    assert 0 < min(num_averaged) <= max(num_averaged) < 12
+    assert [each.result[1] for each in ranks] == [{"averaged": num, "alone": 12 - num} for num in num_averaged]
+    assert (torch.from_numpy(ranks[0].result[0]) - expected).abs().max() < tolerance
+    assert not any("lacks a peer" in each.stderr for each in ranks)
+
+
+def test_absences_repeat_bit_for_bit_whichever_peer_is_slow():
+    gossip = {"steps": 1, "delay": 1, "compression": "4bit", "group_size": 2}
+    config = {"gossip": gossip, "faults": {"absent_share": 0.25}}
+    first, second = (run_job(train_with_absences, config, slow, machines=(NUM_PEERS,))[0].result for slow in (0, 3))
+    assert first[1] == second[1]
+    assert first[1]["alone"] > 10
+    assert (first[0] == second[0]).all()
 
 
 def train_in_one_process(*, steps, delay, outer="none"):

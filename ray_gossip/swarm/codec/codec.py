@@ -165,19 +165,23 @@ class Codec:
         """
         reference = self.planner.end_round(result)
         if result.plan is not None and answer is not None:
-            self._apply(state, answer, reference, result)
+            if not result.is_absent:
+                self._apply(state, answer, reference, result)
+            elif reference is not None:
+                self._move_reference(reference, result.plan.format, answer)
         self._sent = self._to_anchor = None
 
     def apply_missed_round(self, missed: MissedRound, answers: Tensor) -> None:
         """Moves a reference by the mean of a round that the trainer has missed. `answers` is uint8 on the host."""
         reference = self.planner.end_missed_round(missed)
-        if reference is None or missed.result.plan is None:
-            return
-        agreed = missed.result.plan.format
+        if reference is not None and missed.result.plan is not None:
+            self._move_reference(reference, missed.result.plan.format, answers[missed.offset :])
+
+    def _move_reference(self, reference: Reference, agreed: MessageFormat, answer: Tensor) -> None:
         if reference.values is None:
             reference.values = self.rows.new_blocks()
             reference.basis = reference.basis.to(self._device)
-        received = self.layout.message(answers[missed.offset :], agreed)
+        received = self.layout.message(answer, agreed)
         self._apply_blocks(received.blocks, agreed, reference, None)
 
     def take_latest_mean(self, state: TrainingState, axis: int) -> None:

@@ -50,6 +50,7 @@ class RoundResult:
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
     is_overtaken: bool = False  # it did not run: the network process has listened, so the message is out of date
     is_behind: bool = False  # its model was outdated; see `RoundDecision`
+    is_absent: bool = False  # see `RoundPlan`. A mean then moves only the reference
     is_fetched: bool = False  # this peer has downloaded the answer afterwards
     is_only_sender: bool = False  # all other members have listened
     comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round
@@ -69,6 +70,8 @@ class RoundResult:
 
     def alpha(self, gossip: GossipConfig) -> float:
         """Returns the share of the way that this peer moves to the mean."""
+        if self.is_absent:
+            return 0.0
         return 1.0 if self.is_behind or gossip.is_exact_round(self.round) else gossip.alpha
 
     def to_report(
@@ -90,14 +93,18 @@ class RoundResult:
             blocked_s, awaited_s: see `RoundReport`.
             gain: the mean gain of the latest local step, if it had any.
         """
+        # Absent members have passed on means, but their models have met nobody.
+        absent = [cause.peer_index for cause in self.causes if cause.code is Code.ABSENT]
+        group = (peer_index,) if self.is_absent else tuple([index for index in self.group if index not in absent])
+        outcome = "alone" if self.is_absent else self.outcome
         return RoundReport(
             peer_index=peer_index,
             wall_time=time.time(),
             round=self.round,
-            outcome=self.outcome,
+            outcome=outcome,
             cause=describe_causes(self.causes) if self.causes else "",
             causes=self.causes,
-            group=self.group,
+            group=group,
             local_step=began_at,
             staleness_steps=ended_at - began_at,
             matchmaking_s=self.matchmaking_s,
@@ -108,10 +115,10 @@ class RoundResult:
             indirect_peers=self.indirect_peers,
             slow_links=self.slow_links,
             interval_steps=interval_steps,
-            bits=self.plan.format.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
+            bits=self.plan.format.bits if self.plan and self.fragment_share and outcome == "averaged" else None,
             fragment_share=self.fragment_share,
-            low_rank=self.plan.format.rank if self.plan and self.outcome == "averaged" else None,
-            rescale_factor=gain if self.outcome == "averaged" else None,
+            low_rank=self.plan.format.rank if self.plan and outcome == "averaged" else None,
+            rescale_factor=gain if outcome == "averaged" else None,
             moved=self.delta_norm,
             sketch_before=self.sketch_before,
             sketch_after=self.sketch_after,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from dataclasses import replace
 
@@ -63,6 +64,7 @@ class GossipEngine(PeerEngine):
         super().__init__(config, network, snapshot)
         self._is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
         self._runs_rounds = config.engine == "gossip"
+        self._is_absent = functools.partial(config.faults.is_absent, seed=config.seed)
 
         layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
@@ -162,9 +164,13 @@ class GossipEngine(PeerEngine):
         wait_for_message = self.exchange.encode(round, conditions)
         pacer.round.blocked_s += pacer.stopwatch.end_work()
 
+        plan = pacer.add_steps_to_plan(self.codec.planner.plan)
+        if self._is_absent(round=round, peer_index=self.peer_index) and plan.format.kind != "exact":
+            plan = plan._replace(is_listening=True, is_absent=True)
+
         samples = state.samples
         request = RoundRequest(
-            plan=pacer.add_steps_to_plan(self.codec.planner.plan),
+            plan=plan,
             round=round,
             local_step=local_step,
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,

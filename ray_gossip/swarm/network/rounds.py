@@ -150,6 +150,7 @@ class RoundRunner:
             excuse=lambda: self._reason_to_skip_round(is_finite=math.isfinite(norm)),
         )
         result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,))
+        result.is_absent = plan.is_absent
         if plan.format.is_sampled:  # the sketch is NaN if the norm is
             result.sketch_before = result.sketch_after = tuple((self._summary[1:] + 0 * norm).tolist())
         with self._lock:
@@ -255,10 +256,14 @@ class RoundRunner:
     def _decide(self, round: Round, formed: Group, result: RoundResult) -> RoundDecision:
         """Returns the decision of a group. Raises RoundAborted unless this peer takes part in an all-reduce."""
         rounds, min_size = self._protocol.rounds, self._gossip.resolved_min_group_size
+        if self._gossip.robust != "none":
+            min_size = max(min_size, MIN_ROBUST_GROUP)
         decision = decide_round(formed, can_hold=self._can_hold, min_size=min_size, absent=rounds.absent)
         result.plan = decision.plan
         if decision.catching_up:
             result.causes += self._name_members(dict.fromkeys(decision.catching_up, Cause(Code.CATCHING_UP)))
+        if absent := [member for member, plan in formed.plans.items() if plan.is_absent]:
+            result.causes += self._name_members(dict.fromkeys(absent, Cause(Code.ABSENT)))
 
         if self._poller.own in decision.catching_up:
             round.holders = decision.group.members

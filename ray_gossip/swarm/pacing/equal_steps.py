@@ -44,7 +44,7 @@ _REPLY_S = 2.0  # for a member to answer, or to mark itself as paused
 _LOAN_S = 0.5  # a loader gets work sooner from a peer that has some left, whether or not that one takes steps
 _SLOWDOWN = 1.25  # of the steps of a group, by its rounds and by a download from its members
 _MAX_STEP = 2**52  # whatever a groupmate claims, this peer's messages stay valid
-_HAS_GONE = {Code.UNREACHABLE, Code.HAS_LEFT, Code.IS_DONE}  # other messages report these
+_NEEDS_NO_NOTICE = {Code.UNREACHABLE, Code.HAS_LEFT, Code.IS_DONE, Code.ABSENT}  # other messages report these
 
 
 class Question(NamedTuple):
@@ -215,7 +215,7 @@ class EqualSteps:
 
     def _report_absent_members(self, result: RoundResult) -> None:
         for cause in result.causes:
-            if cause.peer_index is None or cause.peer_index in result.group or cause.code in _HAS_GONE:
+            if cause.peer_index is None or cause.peer_index in result.group or cause.code in _NEEDS_NO_NOTICE:
                 continue
             member = self._network.view.find_training(cause.peer_index)
             if member is None or member.has_equal_steps:  # by now it may have finished, or be declared dead

@@ -48,10 +48,13 @@ def decide_round(
     catching_up = [member for member in formed.plans if member not in group.plans]
     outdated = _find_outdated(group.plans)
     agreed = _agree_on_plan(group, outdated)
+    num_absent = sum([plan.is_absent for plan in group.plans.values()])
 
     obstacle: Causes | None = None
     if catching_up and len(group.members) < min_size:
         obstacle = ()
+    elif num_absent and len(group.members) - num_absent < min_size:
+        obstacle = (Cause(Code.NO_GROUP, str(min_size)),)
     elif _count_one_answer_behind(formed, group) >= 2:
         obstacle = ()  # after a split round. The next one waits for them, and a further answer would prolong that
     elif agreed.is_lasting and formed.num_back_soon >= 2:
@@ -163,7 +166,7 @@ def _find_misfit(group: Group, agreed: MessageFormat, can_hold: Callable[[Messag
     """Returns why the members' messages cannot give a mean in the agreed format, if they cannot."""
     plans = group.plans.values()
     has_one_origin = len({(plan.format.kind, plan.reference_id) for plan in plans}) == 1
-    has_listener = any(plan.is_listening for plan in plans)
+    has_listener = any(plan.is_listening and not plan.is_absent for plan in plans)
     if not has_one_origin or len(plans) != len(group.members) or (has_listener and agreed.kind != "lasting"):
         return Code.NEW_REFERENCE
 

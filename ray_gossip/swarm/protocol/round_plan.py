@@ -114,6 +114,7 @@ class RoundPlan(NamedTuple):
     pace: PacePlan = PacePlan()
     recovery: RecoveryPlan = RecoveryPlan()
     gradients: GradientPlan = GradientPlan()
+    is_absent: bool = False  # it listens because of `faults.absent_share`, and counts as missing for the minimum
 
     @property
     def is_lasting(self) -> bool:
