@@ -30,9 +30,9 @@ optimizer:
   schedule: linear
   warmup_steps: 40
 train:
-  local_steps: 350  # two epochs. With `epochs`, timing would decide which peer gets which samples
+  local_steps: 176  # one epoch. With `epochs`, timing would decide which peer gets which samples
   label_smoothing: 0.2
-  eval_every: 120
+  eval_every: 44
   eval_samples: 500
 space:
   gossip.group_size: {grid: [2, 4, 8]}

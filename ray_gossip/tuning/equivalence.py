@@ -17,7 +17,7 @@ from ray_gossip.config.unused_settings import skipped_settings
 
 _REASONS = {
     "gossip.group_size": "values of gossip.group_size give the same groups with this swarm.num_peers",
-    "gossip.min_group_size": "gossip.min_group_size acts only on a group that lacks a member, as with faults.absent_share",
+    "gossip.min_group_size": "gossip.min_group_size acts only if a group lacks a member, as with faults.absent_share",
 }
 
 
