@@ -62,6 +62,8 @@ class VectorPeer(ReusablePeer):
     def open(self, config: Config) -> None:
         state = VectorState(torch.randn(SIZE, generator=torch.Generator().manual_seed(self.peer_index)))
         self.connect(config, "endurance", state, SIZE)
+        if config.gossip.equal_steps:
+            self.engine.set_share("fixed", is_starting=True)
         self.join()
 
     def usage(self) -> dict[str, Usage]:
@@ -98,7 +100,8 @@ def leaks(samples: Sequence[Sample], names: Sequence[str]) -> Iterator[str]:
 
 def run_rounds(num_rounds: int) -> int:
     """Runs consecutive rounds. Returns the exit code."""
-    gossip = {"group_size": 3, "steps": 1, "delay": 0, "schedule": "random"}
+    # Without equal steps, a peer that is two rounds late skips one, and its last round of a phase would find nobody.
+    gossip = {"group_size": 3, "steps": 1, "delay": 0, "schedule": "random", "equal_steps": True}
     phases: list[Phase] = []
     samples: dict[int, Sample] = {}  # by the number of rounds so far
     with start_peers(VectorPeer, NUM_PEERS) as peers:
