@@ -1,9 +1,9 @@
 # ray job submit --working-dir . --runtime-env jobs/runtime_env.yaml -- \
 #     python jobs/tune.py configs/tune_cifar10.yaml data.download=true --run-dir /shared/sweeps/cifar10
 #
-# Eight peers with one GPU each train a ResNet-18 on CIFAR-10, with three group sizes and three values of alpha. The
-# leaders, the default and DDP get three seeds: up to 20 trials of 30 epochs. This config has not run on a GPU. With
-# steps of 30 ms, a trial would take two minutes, one of DDP eleven, and the sweep about 70.
+# Eight peers with one GPU each train a ResNet-18 on CIFAR-10, with three group sizes, two minimums and three values of
+# alpha. The leaders, the default and DDP get three seeds: up to 26 trials of 30 epochs. This config has not run on a
+# GPU. With steps of 30 ms, a trial would take two minutes, one of DDP eleven, and the sweep about 80.
 #
 # One GPU: swarm.gpus_per_peer=0.125. No GPU: use tune_cifar10_cpu.yaml.
 swarm:

@@ -1,9 +1,9 @@
 # ray job submit --working-dir . --runtime-env jobs/runtime_env.yaml -- \
 #     python jobs/tune.py configs/tune_tiny_imagenet.yaml data.download=true --run-dir /shared/sweeps/tiny_imagenet
 #
-# Eight peers with one GPU each train a ResNet-18 on Tiny ImageNet, with three group sizes and three values of alpha.
-# The leaders, the default and DDP get three seeds: up to 20 trials of 30 epochs. This config has not run on a GPU. With
-# steps of 30 ms, a trial would take six minutes, one of DDP 42, and the sweep about four hours.
+# Eight peers with one GPU each train a ResNet-18 on Tiny ImageNet, with three group sizes, two minimums and three values
+# of alpha. The leaders, the default and DDP get three seeds: up to 26 trials of 30 epochs. This config has not run on a
+# GPU. With steps of 30 ms, a trial would take six minutes, one of DDP 42, and the sweep four and a half hours.
 swarm:
   num_peers: 8
   cpus_per_peer: 2

@@ -146,7 +146,7 @@ def with_two_peers(line: str) -> str:
         return line
     if line.startswith("ray-gossip tune"):
         line += " tune.max_concurrent=1"
-    return line if "tune_gossip.yaml" in line else f"{line} swarm.num_peers=2"  # that file plans a fault of peer 3
+    return line if "tune_gossip.yaml" in line else f"{line} swarm.num_peers=2"  # its minimum is four
 
 
 @pytest.mark.timeout(1800)

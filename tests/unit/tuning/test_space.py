@@ -1,5 +1,6 @@
 """Loading a sweep: which points it tries, which scheduler it uses, and which mistakes it rejects."""
 
+import io
 import json
 import math
 import random
@@ -14,7 +15,9 @@ from ray_gossip.config.schema import Config
 from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.fairness import describe_automatic_pace
 from ray_gossip.tuning.points import is_spared
+from ray_gossip.tuning.preview import preview_sweep
 from ray_gossip.tuning.space import MAX_POINTS, Choice, Range
 
 CONFIGS = Path(__file__).parents[3] / "configs"
@@ -324,9 +327,27 @@ def test_sweep_skips_a_key_with_the_words_of_a_run(key, values, words):
     assert notice.text.endswith(f"; {of_run}")
 
 
-def test_shipped_gossip_sweep_varies_all_three_settings():
-    shipped = sweeps.load(CONFIGS / "tune_gossip.yaml", ())
+@pytest.mark.parametrize("name", ["gossip", "cifar10", "cifar10_cpu", "tiny_imagenet"])
+def test_shipped_sweep_varies_all_three_settings_at_a_fixed_pace(name):
+    shipped = sweeps.load(CONFIGS / f"tune_{name}.yaml", ())
     tried = [point for point in shipped.sample_points()[0] if not is_spared(point)]
     for key in ("gossip.group_size", "gossip.min_group_size", "gossip.alpha"):
-        assert len({point[key] for point in tried}) == 2
+        assert len({point[key] for point in tried if key in point}) >= 2
     assert shipped.side_effects(tried) == []
+    assert describe_automatic_pace(shipped, tried) == []
+    assert not shipped.base.shares_samples
+
+
+@pytest.mark.parametrize(
+    ("words", "is_said"),
+    [
+        ([], True),
+        (["gossip.steps=5"], True),
+        (["gossip.steps=5", "gossip.delay=1"], False),
+        (["gossip.steps=5", "space.gossip.delay.grid=[null, 0]"], True),
+        (["tune.objectives=seconds_to_target", "tune.target_loss=0.1"], False),
+    ],
+)
+def test_sweep_says_before_its_start_if_timing_would_decide_the_pace(words, is_said):
+    found = preview_sweep(sweep(ALPHA, *words), resumed_place=None, stream=io.StringIO())
+    assert any("timing will decide the pace" in note for note in found["notes"]) == is_said
