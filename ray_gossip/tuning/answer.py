@@ -12,6 +12,7 @@ from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective
 from ray_gossip.tuning.sweep import Sweep
 
 _MAX_NAME_WIDTH = 50
+_SECONDS_WIDTH = len("1,200 ± 0.012 s")
 
 
 def answer(sweep: Sweep, ranking: Ranking) -> str:
@@ -28,7 +29,7 @@ def answer(sweep: Sweep, ranking: Ranking) -> str:
     elif best is None or not best.values(objective):
         text = f"no setting has finished with a value of {sweep.settings.metric_label(objective)}"
     else:
-        text = f"{best.name} is best, with a {sweep.settings.metric_label(objective)} of {_mean(best, objective):.4g}"
+        text = f"{best.name} is best, with a {sweep.settings.metric_label(objective)} of {best.spread(objective)}"
     return f"At {ranking.label}, {text}." if ranking.label else f"{text}."
 
 
@@ -54,6 +55,14 @@ def format_ratio(ratio: float) -> str:
     return f"{ratio:.2f}" if ratio < 2 else format_amount(ratio)
 
 
+def _format_seconds(ranking: Ranking, setting: Setting) -> str:
+    """Returns a cell such as `   41 ± 2.5 s`, which is equally wide in all rows."""
+    spread = setting.spread("seconds_to_target")
+    std = f" ± {format_amount(spread.std)}" if spread.num_seeds > 1 else ""
+    has_several_seeds = any(len(each.by_seed) > 1 for each in ranking.settings)
+    return f"{format_amount(spread.mean):>5}{std} s".ljust(_SECONDS_WIDTH if has_several_seeds else 0)
+
+
 def _format_costs(sweep: Sweep, ranking: Ranking, setting: Setting) -> str:
     metrics = setting.mean.metrics
     num_reached, num_missed = len(setting.values("bytes_to_target")), setting.num_misses("bytes_to_target")
@@ -64,8 +73,8 @@ def _format_costs(sweep: Sweep, ranking: Ranking, setting: Setting) -> str:
         best = f"; best score {score:.4g} in {metrics['local_step']:,.0f} steps" if math.isfinite(score) else ""
         return f"{'misses the target' if num_missed else 'has no result yet'}{best}"
 
-    seconds, megabytes = format_amount(metrics["seconds_to_target"]), format_amount(metrics["bytes_to_target"] / 1e6)
-    cells = [f"{metrics['steps_to_target']:6,.0f} steps", f"{seconds:>5} s", f"{megabytes:>6} MB"]
+    seconds, megabytes = _format_seconds(ranking, setting), format_amount(metrics["bytes_to_target"] / 1e6)
+    cells = [f"{metrics['steps_to_target']:6,.0f} steps", seconds, f"{megabytes:>6} MB"]
     if math.isfinite(speedup := ranking.speedup(setting.mean)):
         cells.append(f" speedup {format_ratio(speedup):<4}")
     if num_missed:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Sequence
-from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter
+from matplotlib.transforms import ScaledTranslation
 
 from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.tuning.baselines import DDP, ONE_PEER
@@ -21,15 +21,18 @@ from ray_gossip.tuning.conditions import RATE_KEY, format_condition, format_numb
 from ray_gossip.tuning.names import format_short
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method
 from ray_gossip.tuning.settings import objective_metric_name
+from ray_gossip.tuning.spread import Spread, spread_of
+from ray_gossip.tuning.spread_plot import NARROW_INCHES, add_spread_legend, draw_band, draw_mean
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Score
 
 _MAX_PANELS = 24
 _MAX_SETTINGS = 6  # in a panel of a sweep without variants, besides the default and the baselines
 _MAX_NEIGHBOURS = 8  # the best values of a key, which get a curve each
+_SHORT_NAME = 20  # characters
 _LOG_RATIO = 8  # an axis is logarithmic if its values differ by this factor
 MARKERS = "os^Dv<>P"
-_CHARACTERS_PER_INCH, _HANDLE_CHARACTERS = 16, 7  # of a legend
+_CHARACTERS_PER_INCH, _HANDLE_CHARACTERS = 16, 7  # of a legend with a font of 8 points
 _COSTS = {
     "bytes_sent": ("megabytes sent by all peers", 1e6),
     "train_s": ("seconds of training", 1.0),
@@ -41,17 +44,16 @@ class _Dot(NamedTuple):
     """A method's result on one link."""
 
     position: float
-    mean: float
-    seeds: list[float]
+    spread: Spread
     setting: Setting
 
 
-def make_panels(titles: Sequence[str], *, height: float = 4.0) -> tuple[Figure, list[Axes]]:
+def make_panels(titles: Sequence[str], *, width: float = 4.4, height: float = 4.0) -> tuple[Figure, list[Axes]]:
     """Returns a figure with a panel for each of the first `_MAX_PANELS` titles."""
     shown = titles[:_MAX_PANELS]
     num_columns = 2 if len(shown) == 4 else min(3, len(shown))
     num_rows = math.ceil(len(shown) / num_columns)
-    figure = Figure(figsize=(max(6.5, 4.4 * num_columns), 0.5 + height * num_rows), dpi=150, layout="constrained")
+    figure = Figure(figsize=(max(6.5, width * num_columns), 0.5 + height * num_rows), dpi=150, layout="constrained")
     if len(titles) > len(shown):
         figure.suptitle(f"The first {len(shown)} of {len(titles)} conditions")
     return figure, [
@@ -95,33 +97,44 @@ def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -
 def plot_score_over_steps(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
     """Plots a panel for each condition and swept key, in which only that key varies, and the baselines."""
     contents = [(ranking, *panel) for ranking in rankings for panel in _vary_each_key(sweep, ranking)]
-    figure, panels = make_panels([ranking.label for ranking, _, _ in contents], height=4.2)
-    score = sweep.settings.score
+    # A figure is shown at the width of a page, so narrow panels have larger text. But a legend must fit below each.
+    names = [_curve_name(setting, key) for _, key, settings in contents for setting in settings]
+    width = 3.0 if max(map(len, names), default=0) <= _SHORT_NAME else 4.6
+    figure, panels = make_panels([ranking.label for ranking, _, _ in contents], width=width, height=4.4)
+    score, left_edge = sweep.settings.score, panels[0].get_position().x0
     for axes, (ranking, key, settings) in zip(panels, contents, strict=False):
         styles = _choose_styles(sweep, settings)
         for setting in settings:
-            style = styles[_line_name(setting)]
-            if setting.baseline:  # only DDP's costs are calculated, and not its scores
-                style = style | {"label": f" {setting.kind.title}"}
-            elif key is not None:
-                style = style | {"label": f" {shorten(format_short({key: setting.point.get(key)}), 50)}"}
-            _draw_curves(axes, setting, score, "local_step", style)
+            label = f" {_curve_name(setting, key)}"
+            final = spread_of(each.final_value(f"max:{score.of_merged}") for each in setting.by_seed.values())
+            if key is not None and final.num_seeds:  # the curves often end too close to each other to read it
+                label += f": {final}"
+            _draw_curves(axes, setting, score, "local_step", styles[_line_name(setting)] | {"label": label})
 
         if key is not None:
             others = {name: settings[0].point.get(name) for name in _searched_keys(sweep) if name != key}
             lines = [key, ranking.label, format_short(others)]
-            axes.set_title("\n".join(shorten(line, 50) for line in lines if line), fontsize=10)
+            axes.set_title("\n".join(shorten(line, 40) for line in lines if line), fontsize=10)
         if axes.lines:
-            num_columns = 1 if key is None else 2
-            axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=num_columns, frameon=False)
+            below = axes.transAxes + ScaledTranslation(0, -0.45, figure.dpi_scale_trans)  # inches, for any height
+            axes.legend(fontsize=9, loc="upper center", bbox_to_anchor=(0.5, 0), bbox_transform=below, frameon=False)
         if axes is not panels[0]:
             axes.sharey(panels[0])
-        axes.set(xlabel="step", ylabel=score.label)
+        is_leftmost = axes.get_position().x0 == left_edge
+        axes.set(xlabel="step", ylabel=score.label if is_leftmost else "")
+        axes.tick_params(labelleft=is_leftmost)
         axes.grid(alpha=0.3)
     panels[0].autoscale()  # to the curves of all panels
-    if score.of_merged != score.of_peers:
-        figure.supxlabel("lines: the mean of the peers; large dots: the averaged model", fontsize=8)
+    large = "large marks and numbers" if any(key for _, key, _ in contents) else "large marks"
+    note = f"lines: the mean of the peers; {large}: the averaged model"
+    add_spread_legend(figure, title=note if score.of_merged != score.of_peers else None)
     return figure
+
+
+def _curve_name(setting: Setting, key: str | None) -> str:
+    if setting.baseline:  # only DDP's costs are calculated, and not its scores
+        return setting.kind.title
+    return shorten(_line_name(setting), 50) if key is None else shorten(format_short({key: setting.point.get(key)}), 36)
 
 
 def _searched_keys(sweep: Sweep) -> list[str]:
@@ -176,17 +189,19 @@ def plot_speedup_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking]) -> Fi
 
 
 def add_legend(figure: Figure) -> None:
-    """Puts one legend above the panels, where it covers no curve. Call it once the figure has its size."""
+    """Puts one legend above the panels, and that of the seeds below. Call it once the figure has its size."""
+    add_spread_legend(figure)
     lines = {label: line for axes in figure.axes for line, label in zip(*axes.get_legend_handles_labels(), strict=True)}
     if lines:
         width = max(map(len, lines)) + _HANDLE_CHARACTERS
-        num_columns = max(1, int(figure.get_figwidth() * _CHARACTERS_PER_INCH / width))
+        size = 9 if figure.get_figwidth() > NARROW_INCHES else 8
+        num_columns = max(1, int(figure.get_figwidth() * _CHARACTERS_PER_INCH * 8 / size / width))
         figure.legend(
             [*lines.values()],
             [*lines],
             loc="outside upper center",
             ncols=num_columns,
-            fontsize=8,
+            fontsize=size,
             frameon=False,
             columnspacing=1,
         )
@@ -208,8 +223,9 @@ def _plot_over_bandwidth(
         for ranking in alike:
             position = positions[dict(ranking.condition)[RATE_KEY]]
             for setting in best_of_each_method(ranking.settings):
-                seeds = [*filter(math.isfinite, (value_of(ranking, each) for each in setting.by_seed.values()))]
-                dot = _Dot(position, value_of(ranking, setting.mean), seeds, setting)
+                spread = spread_of(value_of(ranking, each) for each in setting.by_seed.values())
+                # A speedup is that of the mean time, as in the verdict, and not the mean of the seeds' speedups.
+                dot = _Dot(position, spread._replace(mean=value_of(ranking, setting.mean)), setting)
                 by_method.setdefault(setting.method, []).append(dot)
 
         styles = _choose_styles(sweep, [line[0].setting for line in by_method.values()])
@@ -267,17 +283,19 @@ def _draw_curves(axes: Axes, setting: Setting, score: Score, cost: str, style: d
     steps = max(curves, key=len)[:, 0]
     costs, scores = (np.array([np.interp(steps, each[:, 0], each[:, at]) for each in curves]) for at in (1, 2))
     note = "" if setting.mean.end == "finished" else f", {setting.mean.end.replace('_', ' ')}"
-    marked = slice(None, None, 1 + len(steps) // 8)
-    marks = {"label": style["label"] + note, "markersize": 3, "markevery": marked}
-    axes.plot(costs.mean(axis=0), scores.mean(axis=0), **(style | marks))
-    ranges = costs.mean(axis=0)[marked], scores.min(axis=0)[marked], scores.max(axis=0)[marked]
-    axes.vlines(*ranges, color=style["color"], linewidth=1)  # bands would overlap
+    positions = costs.mean(axis=0).tolist()
+    spreads = [spread_of(at_step) for at_step in scores.T]
+    axes.plot(positions, [each.mean for each in spreads], **(style | {"label": style["label"] + note, "markevery": []}))
+    if setting.kind is DDP and len(curves) > 1:  # more bands would overlap
+        draw_band(axes, positions, spreads, style["color"])
+    else:
+        for at in range(0, len(steps), 1 + len(steps) // 8):
+            draw_mean(axes, positions[at], spreads[at], style | {"markersize": 3})
 
-    finals = [value for each in trials if math.isfinite(value := each.metrics.get(score.of_merged, math.nan))]
-    if finals and setting.mean.end == "finished":
-        ends = [each[-1, 1] for each in curves]
-        y_bar, x_bar = ([[length] for length in error_bar(each)] for each in (finals, ends))
-        axes.errorbar(fmean(ends), fmean(finals), y_bar, x_bar, marker="o", color=style["color"])
+    if setting.mean.end == "finished":
+        final = spread_of(each.metrics.get(score.of_merged, math.nan) for each in trials)
+        end = spread_of(each[-1, 1] for each in curves)
+        draw_mean(axes, end if end.std > 0 else end.mean, final, {"color": style["color"], "markersize": 6})
 
 
 def _curve(trial: Outcome, score: Score, cost: str) -> np.ndarray:
@@ -295,18 +313,13 @@ def _curve(trial: Outcome, score: Score, cost: str) -> np.ndarray:
 
 
 def _draw_dots(axes: Axes, line: Sequence[_Dot], style: dict[str, Any]) -> None:
-    note = "" if any(dot.seeds for dot in line) else ", never"
-    axes.plot([dot.position for dot in line], [dot.mean for dot in line], **(style | {"label": style["label"] + note}))
-    for position, mean, seeds, setting in line:
-        if seeds:
-            axes.vlines(position, min(seeds), max(seeds), color=style["color"], linewidth=1)
-        if seeds and setting.num_misses("seconds_to_target"):
-            axes.plot(position, mean, marker=style["marker"], color=style["color"], markerfacecolor="white")
-
-
-def error_bar(values: Sequence[float]) -> tuple[float, float]:
-    """Returns how far the values reach below and above their mean."""
-    return max(0.0, fmean(values) - min(values)), max(0.0, max(values) - fmean(values))
+    positions, spreads = [dot.position for dot in line], [dot.spread for dot in line]
+    note = "" if any(each.num_seeds for each in spreads) else ", never"
+    axes.plot(positions, [each.mean for each in spreads], **(style | {"label": style["label"] + note, "markevery": []}))
+    if line[0].setting.kind is DDP:
+        draw_band(axes, positions, spreads, style["color"])
+    for position, spread, setting in line:
+        draw_mean(axes, position, spread, style, has_misses=setting.num_misses("seconds_to_target") > 0)
 
 
 def _choose_scales(axes: Axes, *, may_log_score: bool) -> None:

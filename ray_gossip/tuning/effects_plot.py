@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import math
+import itertools
 from collections.abc import Callable, Sequence
-from statistics import fmean
 from typing import Any, NamedTuple
 
 from matplotlib import colormaps
@@ -13,16 +12,19 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from ray_gossip.telemetry.outputs.status_text import shorten
-from ray_gossip.tuning.cost_plots import MARKERS, error_bar, objective_label
+from ray_gossip.tuning.baselines import Point
+from ray_gossip.tuning.cost_plots import MARKERS, objective_label
 from ray_gossip.tuning.names import format_short, format_value
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting
-from ray_gossip.tuning.space import Choice, Range, Space
+from ray_gossip.tuning.space import Choice, Range
+from ray_gossip.tuning.spread import spread_of
+from ray_gossip.tuning.spread_plot import draw_level, draw_mean
 from ray_gossip.tuning.sweep import Sweep
 
 _MAX_LINES, _MAX_COLUMNS = 8, 4
 _LEVEL_STYLES = ("--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
 _ROUNDING_DISTANCE = 1e-6  # the models of one group with alpha = 1 differ by less
-_SHIFT = 0.04  # between two lines, so that their ranges do not hide each other
+_SHIFT = 0.04  # between two lines, so that their bars do not hide each other
 
 
 class Layout(NamedTuple):
@@ -50,7 +52,7 @@ def choose_layout(sweep: Sweep, rankings: Sequence[Ranking]) -> Layout | None:
 
 
 def plot_effects(sweep: Sweep, rankings: Sequence[Ranking], layout: Layout, *, is_small: bool = False) -> Figure:
-    """Plots the mean and the range of each setting's seeds, and the baselines as level lines."""
+    """Plots the mean and the spread of each setting's seeds, and the baselines as level lines in bands."""
     objective = sweep.settings.tune.objectives[0]
     rows: dict[str, Callable[[Outcome], float]] = {objective_label(sweep): lambda trial: trial.final_value(objective)}
     trials = [trial for each in rankings for setting in _searched_settings(sweep, each) for trial in setting.trials]
@@ -60,13 +62,14 @@ def plot_effects(sweep: Sweep, rankings: Sequence[Ranking], layout: Layout, *, i
     columns = [
         (each, value) for each in rankings for value in _values_of(layout.column_key, _searched_settings(sweep, each))
     ]
-    size = max(5.5, 3.2 * len(columns)), 0.8 + 2.4 * len(rows)
+    size = max(6.0, 2.0 + 3.0 * len(columns)), 3.8 + 1.4 * (len(rows) - 1)
     figure = Figure(figsize=size, dpi=150, layout="constrained")
-    panels = figure.subplots(len(rows), len(columns), sharex=True, sharey="row", squeeze=False)
+    heights = [2, 1][: len(rows)]
+    panels = figure.subplots(len(rows), len(columns), sharex=True, sharey="row", squeeze=False, height_ratios=heights)
     for row, (label, value_of) in zip(panels, rows.items(), strict=True):
         for axes, (ranking, value) in zip(row, columns, strict=True):
             settings = [each for each in _searched_settings(sweep, ranking) if _value(each, layout.column_key) == value]
-            _draw_lines(axes, settings, layout, value_of, sweep.choices_of(None))
+            _draw_lines(axes, settings, layout, value_of, sweep)
             _draw_levels(axes, sweep, ranking, value_of)
             axes.grid(alpha=0.3)
         row[0].set_ylabel(label)
@@ -74,6 +77,8 @@ def plot_effects(sweep: Sweep, rankings: Sequence[Ranking], layout: Layout, *, i
     for axes, (ranking, value) in zip(panels[0], columns, strict=True):
         titles = [ranking.label, format_short({layout.column_key: value}) if layout.column_key else ""]
         axes.set_title(shorten(", ".join(filter(None, titles)), 44), fontsize=10)
+        fixed = dict(ranking.condition) | ({layout.column_key: value} if layout.column_key else {})
+        _name_invalid_values(axes, sweep, layout, fixed)
     for axes in panels[-1]:
         axes.set_xlabel(layout.x_key)
     for row in panels[1:]:
@@ -107,8 +112,16 @@ def _mean_distance(trial: Outcome) -> float:
     return trial.final_value("min:mean_consensus_distance")
 
 
-def _seed_values(setting: Setting, value_of: Callable[[Outcome], float]) -> list[float]:
-    return [*filter(math.isfinite, map(value_of, setting.by_seed.values()))]
+def _name_invalid_values(axes: Axes, sweep: Sweep, layout: Layout, fixed: Point) -> None:
+    """Explains the gap in a panel that no trial can fill, such as that of pairs with a minimum of four."""
+    space = sweep.choices_of(None)
+    along_x = space[layout.x_key]
+    others = {key: each.values_to_validate() for key, each in space.items() if key not in (layout.x_key, *fixed)}
+    for position, value in enumerate(_in_order(along_x.values) if isinstance(along_x, Choice) else []):
+        points = (dict(zip(others, each, strict=True)) for each in itertools.product(*others.values()))
+        if not any(sweep.is_valid(point | fixed | {layout.x_key: value}) for point in points):
+            place: dict[str, Any] = {"transform": axes.get_xaxis_transform(), "ha": "center", "va": "center"}
+            axes.text(position, 0.45, "not a valid setting", rotation=90, color="0.45", fontsize=9, **place)
 
 
 def _draw_lines(
@@ -116,26 +129,29 @@ def _draw_lines(
     settings: Sequence[Setting],
     layout: Layout,
     value_of: Callable[[Outcome], float],
-    space: Space,
+    sweep: Sweep,
 ) -> None:
+    space, objective = sweep.choices_of(None), sweep.settings.tune.objectives[0]
     along_x = space[layout.x_key]
     ticks = _in_order(along_x.values) if isinstance(along_x, Choice) else []
     lines = _in_order(space[layout.line_key].values_to_validate()) if layout.line_key else [None]
     for number, line in enumerate(lines):
         shift = _SHIFT * (number - (len(lines) - 1) / 2)
+        style: dict[str, Any] = {"color": colormaps["tab10"](number % 10), "marker": MARKERS[number % len(MARKERS)]}
         dots = []
         for setting in settings:
-            value = _value(setting, layout.x_key)
-            if _value(setting, layout.line_key) == line and (seeds := _seed_values(setting, value_of)):
-                dots.append((ticks.index(value) + shift if ticks else value, fmean(seeds), *error_bar(seeds)))
+            value, spread = _value(setting, layout.x_key), spread_of(map(value_of, setting.by_seed.values()))
+            if _value(setting, layout.line_key) == line and spread.num_seeds:
+                position = ticks.index(value) + shift if ticks else value
+                draw_mean(axes, position, spread, style, has_misses=setting.num_misses(objective) > 0)
+                dots.append((position, spread.mean))
         if dots:
-            positions, means, below, above = zip(*sorted(dots), strict=True)
             label = f" {shorten(format_short({layout.line_key: line}), 50)}" if layout.line_key else None
-            style: dict[str, Any] = {"color": colormaps["tab10"](number % 10), "marker": MARKERS[number % len(MARKERS)]}
-            axes.errorbar(positions, means, (below, above), label=label, markersize=5, linewidth=1.3, **style)
+            axes.plot(*zip(*sorted(dots), strict=True), label=label, linewidth=1.3, markevery=[], **style)
 
     if ticks:
         axes.set_xticks(range(len(ticks)), [shorten(format_value(each), 20) for each in ticks])
+        axes.set_xlim(-0.25, len(ticks) - 0.75)
     elif isinstance(along_x, Range) and along_x.kind == "loguniform":
         axes.set_xscale("log")
         axes.xaxis.set_major_formatter("{x:g}")
@@ -146,8 +162,5 @@ def _draw_levels(axes: Axes, sweep: Sweep, ranking: Ranking, value_of: Callable[
     searched = _searched_settings(sweep, ranking)
     others = [each for each in ranking.settings if (each.baseline or each.is_default) and each not in searched]
     for number, setting in enumerate(sorted(others, key=lambda each: each.name)):
-        if seeds := _seed_values(setting, value_of):
-            style = _LEVEL_STYLES[number % len(_LEVEL_STYLES)]
-            axes.axhline(
-                fmean(seeds), color="0.25", linestyle=style, linewidth=1, label=f" {shorten(setting.name, 50)}"
-            )
+        spread = spread_of(map(value_of, setting.by_seed.values()))
+        draw_level(axes, spread, shorten(setting.name, 50), _LEVEL_STYLES[number % len(_LEVEL_STYLES)])

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any, Literal
 
 from ray_gossip.tuning.baselines import (
@@ -28,6 +28,7 @@ from ray_gossip.tuning.metrics import Metrics, comparable_objective_value
 from ray_gossip.tuning.names import format_setting, format_swept_values
 from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, is_maximized, objective_metric_name
+from ray_gossip.tuning.spread import Spread, spread_of
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import COSTS_TO_TARGET, TARGET_METRICS
 
@@ -156,8 +157,8 @@ class Setting:
         num_misses = self.num_misses(objective)
         return num_misses / max(1, num_misses + len(self.values(objective)))
 
-    def standard_deviation(self, objective: Objective) -> float | None:
-        return stdev(values.values()) if len(values := self.values(objective)) > 1 else None
+    def spread(self, objective: Objective) -> Spread:
+        return spread_of(self.values(objective).values())
 
     @cached_property
     def mean(self) -> Outcome:

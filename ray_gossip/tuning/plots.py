@@ -7,7 +7,6 @@ import math
 import textwrap
 import warnings
 from collections.abc import Sequence
-from statistics import fmean
 from typing import Any
 
 from matplotlib import colormaps, rc_context
@@ -38,6 +37,7 @@ from ray_gossip.tuning.settings import (
     TARGET_OBJECTIVES,
 )
 from ray_gossip.tuning.space import Choice, Distribution, Range
+from ray_gossip.tuning.spread_plot import add_spread_legend, draw_level, draw_mean
 from ray_gossip.tuning.sweep import PLOT_FORMATS, Sweep
 
 _MAX_NAMED = 10  # settings in the plot of the ranking, besides the default
@@ -122,18 +122,17 @@ def _ranked_rows(ranking: Ranking) -> list[Setting]:
 
 
 def _plot_rankings(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
-    """Plots the seeds and the mean of the leading settings and the default, and DDP's mean as a line."""
+    """Plots the mean and the spread of the leading settings and the default, and DDP as a line in a band."""
     objective = sweep.settings.tune.objectives[0]
     num_rows = max(len(_ranked_rows(each)) for each in rankings)
     figure, panels = make_panels([each.label for each in rankings], height=1.0 + 0.45 * num_rows)
     for axes, ranking in zip(panels, rankings, strict=False):
         for height, setting in enumerate(_ranked_rows(ranking)):
-            values = [*setting.values(objective).values()]
+            spread = setting.spread(objective)
             colour = "tab:green" if setting is ranking.winner else "0.35"
-            axes.plot(values, [height] * len(values), "|", color=colour, markersize=9)
-            axes.plot(fmean(values or [math.nan]), height, "o", color=colour)
+            draw_mean(axes, spread, height, {"color": colour}, has_misses=setting.num_misses(objective) > 0)
 
-            num_without = len(setting.by_seed) - len(values)
+            num_without = len(setting.by_seed) - spread.num_seeds
             note = f", {format_count(num_without, 'seed')} without a result" if num_without else ""
             place: dict[str, Any] = {"transform": axes.get_yaxis_transform(), "fontsize": 8, "color": colour}
             name = f"{ranking.rank_of(setting)}. {shorten(setting.name, 90)}{note}"
@@ -141,10 +140,11 @@ def _plot_rankings(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
 
         if ranking.ddp is not None and ranking.ddp.values(objective):
             label = "DDP, calculated" if objective in TARGET_OBJECTIVES | COST_OBJECTIVES else "DDP"
-            axes.axvline(fmean(ranking.ddp.values(objective).values()), color="0.6", linestyle="--", label=label)
+            draw_level(axes, ranking.ddp.spread(objective), label, "--", is_vertical=True)
             axes.legend(fontsize=8, loc="upper right")
         axes.set_ylim(num_rows - 0.5, -0.7)
         axes.set(yticks=[], xlabel=objective_label(sweep))
+    add_spread_legend(figure)
     return figure
 
 
@@ -211,7 +211,7 @@ def _varied_keys(sweep: Sweep, scores: EqualScores) -> dict[str, Distribution]:
 def _axes_of_swept_keys(sweep: Sweep) -> dict[str, Distribution]:
     """Returns what all variants together try of each key."""
     axes: dict[str, Distribution] = {VARIANT: Choice(tuple(sweep.variants))} if sweep.settings.tune.variants else {}
-    for key in sweep.swept_keys:
+    for key in (key for key in sweep.swept_keys if key != "seed"):
         parts = [each[key] for each in (sweep.space, *sweep.own_spaces.values()) if key in each]
         values = [*{repr(value): value for each in parts for value in each.values_to_validate()}.values()]
         numbers = [each for each in values if isinstance(each, int | float)]

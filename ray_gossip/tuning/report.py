@@ -239,6 +239,7 @@ def _condition_as_json(sweep: Sweep, ranking: Ranking, rankings: Sequence[Rankin
 
 def _setting_as_json(sweep: Sweep, setting: Setting, ranking: Ranking) -> dict[str, Any]:
     objective, quality = sweep.settings.tune.objectives[0], sweep.settings.scheduler_objective
+    spread = setting.spread(objective)
     ddp = None if setting.kind.is_calculated else ranking.ddp
     found = None if ddp is None else compare(setting, ddp, [setting, ddp], quality)
     return {
@@ -254,7 +255,7 @@ def _setting_as_json(sweep: Sweep, setting: Setting, ranking: Ranking) -> dict[s
         "num_misses": setting.num_misses(objective),
         "mean": setting.mean.metrics,
         "speedup": ranking.speedup(setting.mean),
-        "std": setting.standard_deviation(objective),
+        "std": spread.std if spread.num_seeds > 1 else None,
         "gap_to_ddp": None if found is None else found.gain * (1 if is_maximized(quality) else -1),
     }
 

@@ -19,7 +19,9 @@ def read_table(sweep, rankings, folder):
 
 
 def curves_by_label(axes):
-    return {label.strip(): line for line, label in zip(*axes.get_legend_handles_labels(), strict=True)}
+    return {
+        label.strip().partition(":")[0]: line for line, label in zip(*axes.get_legend_handles_labels(), strict=True)
+    }
 
 
 def test_table_has_one_value_in_each_row_beside_the_swept_keys(tmp_path):
@@ -81,6 +83,7 @@ def test_picture_varies_one_key_in_each_panel_around_the_best_setting():
     curve = curves_by_label(alphas)["alpha=0.5"]
     assert [*curve.get_xdata()] == [10, 20]
     assert [*curve.get_ydata()] == pytest.approx([2, 0.71])  # the mean of three seeds
+    assert curve.get_label() == " alpha=0.5: 0.71 ± 0.01"
 
 
 def test_picture_of_random_draws_has_the_leading_settings():

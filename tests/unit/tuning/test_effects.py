@@ -43,8 +43,7 @@ def test_effects_have_a_line_for_each_value_of_the_second_key_and_a_level_for_a_
 
     lines = {label.strip(): line for line, label in zip(*upper.get_legend_handles_labels(), strict=True)}
     assert lines.keys() == {"alpha=0.5", "alpha=1", "DDP"}
-    assert [*lines["alpha=1"][0].get_ydata()] == pytest.approx([0.21, 0.41, 0.81])  # the leaders have three seeds
-    assert lines["alpha=1"][2][0].get_segments()[0][:, 1] == pytest.approx([0.2, 0.22])
+    assert [*lines["alpha=1"].get_ydata()] == pytest.approx([0.21, 0.41, 0.81])  # the leaders have three seeds
     assert lines["DDP"].get_ydata()[0] == pytest.approx(0.1)
 
 

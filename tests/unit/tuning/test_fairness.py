@@ -47,13 +47,13 @@ def test_verdict_and_table_give_the_speedup_on_each_link():
     outcomes = run_made_up(sweep, timed)
     assert [" ".join(line.split()) for line in build_report(sweep, outcomes, place="")["verdict"]] == [
         "At 100 Mbit/s, use one machine: it reaches the target in 12 s, and gossip in 20 s.",
-        "- one machine 20 steps 12 s 2 MB speedup 1.00",
-        "- gossip 20 steps 20 s 2 MB speedup 0.60",
-        "- local_sgd (steps=20) 20 steps 22 s 2 MB speedup 0.55",
+        "- one machine 20 steps 12 ± 0 s 2 MB speedup 1.00",
+        "- gossip 20 steps 20 ± 0 s 2 MB speedup 0.60",
+        "- local_sgd (steps=20) 20 steps 22 ± 0 s 2 MB speedup 0.55",
         "At 10,000 Mbit/s, gossip reaches the target in 4 s, 3 times sooner than one machine.",
-        "- gossip 20 steps 4 s 2 MB speedup 3",
-        "- local_sgd (steps=20) 20 steps 6 s 2 MB speedup 2",
-        "- one machine 20 steps 12 s 2 MB speedup 1.00",
+        "- gossip 20 steps 4 ± 0 s 2 MB speedup 3",
+        "- local_sgd (steps=20) 20 steps 6 ± 0 s 2 MB speedup 2",
+        "- one machine 20 steps 12 ± 0 s 2 MB speedup 1.00",
     ]
     assert sum(each.baseline == "one_peer" for each in outcomes) == 3
     table = table_of(sweep, outcomes)
