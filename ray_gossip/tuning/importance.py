@@ -70,7 +70,7 @@ def hyperparameter_importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict
     if len(values) < _MIN_TRIALS or not np.ptp(values) or len(sweep.contests) > 1:
         return {}
 
-    space = sweep.choices_of(sweep.variants[0])
+    space = sweep.space_of(sweep.variants[0])
     columns = {key: _encode([point.get(key) for point in scores.points], each) for key, each in space.items()}
     columns = {key: each for key, each in columns.items() if np.ptp(each, axis=0).any()}
     total, _ = _fit([], values)

@@ -61,6 +61,7 @@ class OptunaSearch:
         study = self._build_study(space, trials, seed=sweep.base.seed + num_suggested)
         known = {sweep.identity(each.point): each for each in trials}
         fixed = idle | dict(contest.condition) | ({} if contest.variant is None else {VARIANT: contest.variant})
+        fixed |= sweep.first_seed
 
         num_invalid = 0
         while self._num_left(contest, trials) and num_invalid < _MAX_ATTEMPTS:

@@ -271,7 +271,9 @@ def rank_settings(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Setting]:
     objectives, then to the default, then to the earlier trial.
     """
     objective, *further = sweep.settings.tune.objectives
-    wanted_seeds = math.inf if "seed" in sweep.space else sweep.settings.tune.seeds  # a resume may have lowered that
+    wanted_seeds: float = sweep.settings.tune.seeds  # a resume may have lowered that
+    if "seed" in sweep.space:
+        wanted_seeds = len(sweep.seed_grid) or math.inf
     if is_cut_short(sweep, outcomes):  # more seeds are still to come
         wanted_seeds = 0
 

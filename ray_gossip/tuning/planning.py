@@ -6,6 +6,8 @@ Within each condition:
 2. DDP runs, because its seconds need the step time that these swarms have measured;
 3. the leaders of the first seed, each variant's best setting, the default and the baselines get the other seeds;
 4. if a leader has failed with one of them, so does the setting that takes its place.
+
+A grid of seeds is a part of the space, so step 1 already gives them to every setting. Optuna's get them in step 3.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ def untried_points(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Out
     trial_key = sweep.trial_key
     tried = {trial_key(each.point) for each in outcomes}
     if sweep.settings.tune.scheduler != "pbt":
-        return [point for point in points if trial_key(point) not in tried]
+        # A setting that trains as a baseline does has had its further seeds under the baseline's name.
+        repeated = {sweep.identity(each.point) for each in outcomes if REPEAT in each.point}
+        untried = [point for point in points if trial_key(point) not in tried]
+        return [point for point in untried if baseline_of(point) or sweep.identity(point) not in repeated]
 
     # The values of a population change while it trains, so only its size tells what is missing.
     population = [point for point in points if not baseline_of(point)]
@@ -90,6 +95,14 @@ def estimate_num_trials(sweep: Sweep, points: Sequence[Point], outcomes: Sequenc
     return len(trials) + len(_without_duplicates(sweep, repeats))
 
 
+def describe_repeats(sweep: Sweep) -> str:
+    """Says who gets which seeds, for a sweep that has `seeds`."""
+    seeds = ", ".join(map(str, sweep.seeds))
+    if sweep.seed_grid:
+        return f"those that give every setting and baseline the seeds {seeds} (space.seed)"
+    return f"those that give the leaders the seeds {seeds} (tune.seeds)"
+
+
 def _without_duplicates(sweep: Sweep, points: Sequence[Point]) -> list[Point]:
     """Several conditions may ask for the same trial of one peer."""
     return [*{sweep.trial_key(point): point for point in points}.values()]
@@ -109,7 +122,8 @@ def _repeat_points(sweep: Sweep, trials: Sequence[Outcome], *, is_ddp_pending: b
     first_trials = [each for each in trials if REPEAT not in each.point]
     by_first_seed = rank_settings(sweep, first_trials)
     leaders = [each for each in by_first_seed if not (each.baseline or each.is_default) and each.values(objective)]
-    del leaders[_NUM_LEADERS:]
+    if not (sweep.seed_grid and sweep.settings.tune.searcher == "optuna"):
+        del leaders[_NUM_LEADERS:]
     leaders += [each for each in best_of_each_method(by_first_seed) if each.method]
     if not _is_any_running(trials):
         leaders += best_of_each_method([each for each in settings if not each.is_default and each.values(objective)])

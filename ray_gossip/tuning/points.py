@@ -125,8 +125,11 @@ class SearchSpace:
         return {key: each for key, each in {**self.space, **self.own_spaces[variant]}.items() if key not in fixed}
 
     def choices_of(self, variant: str | None) -> Space:
-        """Returns those in which its settings differ."""
-        return {key: each for key, each in self.space_of(variant).items() if not is_condition_key(key)}
+        """Returns those that a searcher chooses: neither the conditions nor a grid of seeds."""
+        choices = {key: each for key, each in self.space_of(variant).items() if not is_condition_key(key)}
+        if self.seed_grid:
+            del choices["seed"]
+        return choices
 
     def idle_values(self, variant: str | None) -> Point:
         """Returns the drawn keys that have no effect anywhere in a variant's space, with the value that trials get.
@@ -251,7 +254,7 @@ class SearchSpace:
         Args:
             tried: the points of the search. DDP and one peer may try their values instead, such as learning rates.
         """
-        base = self.point_from_base_config() | ({"seed": self.seeds[0]} if "seed" in self.space and self.seeds else {})
+        base = self.point_from_base_config() | self.first_seed
         points: dict[Hashable, Point] = {}
         for condition, name in itertools.product(self.conditions, self.settings.tune.baselines):
             baseline = BASELINES[name]
@@ -288,14 +291,25 @@ class SearchSpace:
         return None
 
     @property
+    def seed_grid(self) -> tuple[int, ...]:
+        """The seeds that every setting gets. Empty unless the space has a grid of them."""
+        swept = self.space.get("seed")
+        return swept.values if isinstance(swept, Choice) and self.is_grid(swept) else ()
+
+    @property
+    def first_seed(self) -> Point:
+        """What a point that is not drawn from the space needs to have a seed of `seed_grid`."""
+        return {"seed": self.seed_grid[0]} if self.seed_grid else {}
+
+    @property
     def seeds(self) -> tuple[int, ...]:
         """The seeds with which the leaders, the default and the baselines run. Empty if nothing is repeated."""
-        tune, swept = self.settings.tune, self.space.get("seed")
+        tune = self.settings.tune
+        if "seed" in self.space:
+            return self.seed_grid
         if tune.seeds == 1 or tune.scheduler == "pbt":
             return ()
-        if swept is None:
-            return tuple((self.base.seed + index) % 2**32 for index in range(tune.seeds))
-        return swept.values if isinstance(swept, Choice) and self.is_grid(swept) else ()
+        return tuple((self.base.seed + index) % 2**32 for index in range(tune.seeds))
 
     def values_at(self, point: Point, keys: Iterable[str]) -> Point:
         """Returns the values of these keys at a point, also of those that it does not set."""

@@ -12,7 +12,7 @@ from ray_gossip.text import format_count
 from ray_gossip.tuning.fairness import describe_use_of_test_split, find_handicaps
 from ray_gossip.tuning.names import format_trial
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.planning import estimate_num_trials, untried_points
+from ray_gossip.tuning.planning import describe_repeats, estimate_num_trials, untried_points
 from ray_gossip.tuning.sweep import Sweep
 
 
@@ -31,14 +31,14 @@ def preview_sweep(sweep: Sweep, *, resumed_place: str | None, stream: TextIO) ->
     num_trials = estimate_num_trials(sweep, points, stored) - len(stored) + len(unfinished)
     summary = f"about {format_count(num_trials, 'trial')}"
     if num_trials > len(waiting):
-        summary += f": these {len(waiting)}, and further seeds of the leaders (tune.seeds)"
+        summary += f": these {len(waiting)}, and {describe_repeats(sweep)}"
     if sweep.settings.tune.searcher == "optuna":
         chosen = (
             f"up to {format_count(sweep.settings.tune.num_samples * len(sweep.contests), 'trial')} that Optuna chooses"
         )
         summary = f"{summary}, and {chosen}" if num_trials else chosen
         if sweep.seeds and not num_trials:
-            summary += ", and further seeds of the leaders (tune.seeds)"
+            summary += f", and {describe_repeats(sweep)}"
 
     lines = []
     for point in waiting:

@@ -37,7 +37,8 @@ def sample_points(sweep: SearchSpace, earlier: Sequence[Point] = ()) -> tuple[li
     tune = sweep.settings.tune
     if tune.searcher == "optuna":
         own = [dict(each.condition) | {VARIANT: each.variant} for each in sweep.contests if each.variant]
-        baselines = sweep.baseline_points([*map(sweep.complete_point, filter(sweep.is_valid, own))])
+        own = [sweep.complete_point(each) | sweep.first_seed for each in own if sweep.is_valid(each)]
+        baselines = sweep.baseline_points(own)
         notices = [Notice.create(text, code="sweep_settings") for text in _describe_idle_keys(sweep)]
         return baselines, notices + _side_effect_notices(sweep, sample_valid_points(sweep, _NUM_OPTUNA_PROBES)[0])
     found, texts = sample_valid_points(sweep, tune.num_samples, () if tune.scheduler == "pbt" else earlier)
@@ -46,6 +47,8 @@ def sample_points(sweep: SearchSpace, earlier: Sequence[Point] = ()) -> tuple[li
     else:
         found, skipped = _without_equal_points(sweep, found)
         texts += skipped
+    if sweep.seed_grid:  # so that a sweep that is cut short has tried all its settings
+        found.sort(key=lambda point: sweep.seed_grid.index(point["seed"]))
     notices = [Notice.create(text, code="sweep_settings") for text in texts] + _side_effect_notices(sweep, found)
     return [*sweep.baseline_points(found), *map(sweep.mark_as_non_baseline, found)], notices
 

@@ -126,8 +126,8 @@ class TuneConfig(Section):
     gives each method its speedup."""
     seeds: int = Field(3, ge=1, le=100)
     """The three leading settings, the best of each variant or else the config's own, and the baselines end up with
-    this many seeds each, so that the report can tell a gain from noise. A `grid` of `seed` in the space replaces these
-    seeds. 1, and scheduler=pbt: nothing is repeated."""
+    this many seeds each, so that the report can tell a gain from noise. 1, and scheduler=pbt: nothing is repeated. To
+    give every setting and baseline several seeds, add seed: {grid: [0, 1, 2]} to the space. It replaces this key."""
     max_concurrent: Positive | None = None
     """Maximum number of trials that run at once; unset: as many as fit into the cluster, but one if the first
     objective is a time and a peer reserves less than a whole CPU or GPU."""
