@@ -16,6 +16,7 @@ from ray_gossip.tuning.settings import (
 )
 
 _SIGNIFICANCE = 0.05  # the chance that a sweep whose settings do not differ names a better one
+_ROUNDING = 1e-12  # equal means of other values differ by less, relative to those values
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,8 @@ def compare(one: Setting, other: Setting, settings: Sequence[Setting], objective
         return None
     pair = [_tested_values(one, objective), _tested_values(other, objective)]
     gain = fmean(pair[0][seed] - pair[1][seed] for seed in seeds) * (1 if is_maximized(objective) else -1)
+    if abs(gain) <= _ROUNDING * max(abs(pair[0][seed]) for seed in seeds):
+        gain = 0.0
     if len(seeds) == 1:
         return Comparison(gain, math.inf, 1)
     others = [

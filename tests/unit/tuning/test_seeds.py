@@ -146,3 +146,10 @@ def test_effects_explain_the_gap_of_pairs_with_a_minimum_of_four():
     two, four = effects(sweep, run_made_up(sweep, noisy)).axes
     assert not two.texts
     assert [(each.get_position()[0], each.get_text()) for each in four.texts] == [(0, "not a valid setting")]
+
+
+def test_verdict_calls_means_equal_that_differ_only_by_rounding():
+    sweep = load("space.gossip.alpha.grid=[0.5, 1]", "space.seed.grid=[0, 1]")
+    errors = {0.5: (134, 51), 1: (133, 52)}
+    outcomes = run_made_up(sweep, lambda point: fate([errors[point["gossip.alpha"]][point["seed"]] / 364]))
+    assert " equals " in build_report(sweep, outcomes, place="")["verdict"][0]
