@@ -1,8 +1,8 @@
 # ray job submit --working-dir . --runtime-env jobs/runtime_env.yaml -- \
 #     python jobs/tune.py configs/tune_cifar10_cpu.yaml data.download=true --run-dir $PWD/runs/cifar10
 #
-# Eight peers train a small ResNet on CIFAR-10 without a GPU, with three group sizes and three values of alpha. The
-# leaders, the default and DDP get three seeds: up to 20 trials of two epochs, in about 50 minutes on two cores.
+# Eight peers train a small ResNet on CIFAR-10 without a GPU, with three group sizes, two minimums and two values of
+# alpha. The leaders, the default and DDP get three seeds: up to 21 trials of one epoch, in about an hour on two cores.
 swarm:
   num_peers: 8
   cpus_per_peer: 0.25
@@ -37,7 +37,7 @@ train:
 space:
   gossip.group_size: {grid: [2, 4, 8]}
   gossip.min_group_size: {grid: [2, 4]}  # 4 is skipped for pairs
-  gossip.alpha: {grid: [0.25, 0.5, 1.0]}
+  gossip.alpha: {grid: [0.25, 1.0]}
 tune:
   scheduler: none  # so that each setting is in effects.png
   baselines: [ddp]

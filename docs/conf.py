@@ -25,7 +25,7 @@ html_title = f"ray_gossip {release}"
 html_extra_path = ["index.html"]  # leads from the root of the site to the start page
 
 _CONTENTS = {
-    "Get started": ["jobs", "sweeps", "curves", "training", "checkpoints", "debugging", "trackers"],
+    "Get started": ["jobs", "sweeps", "comparing", "curves", "training", "checkpoints", "debugging", "trackers"],
     "Your own code": [
         "own-model",
         "images",

@@ -43,6 +43,7 @@ from ray_gossip.tuning.delivery import TuneFiles, local_output_folder, update_tr
 from ray_gossip.tuning.fairness import describe_automatic_pace, describe_use_of_test_split, find_handicaps
 from ray_gossip.tuning.hparams import HParamsLogger
 from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time
+from ray_gossip.tuning.planning import describe_repeats
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, set_report_aside, write_live_report, write_report
@@ -122,7 +123,7 @@ def run_sweep(
             LOG.info(line)
         plan = format_remaining(searcher.count_remaining())
         if sweep.seeds:
-            plan += f", including those that give the leaders the seeds {', '.join(map(str, sweep.seeds))} (tune.seeds)"
+            plan += f", including {describe_repeats(sweep)}"
         ended = [each for each in stored.values() if each.end != "unfinished"]
         if num_kept := sum(not has_run_out_of_time(sweep, each) for each in ended):
             plan = f"keeping {format_count(num_kept, 'trial')}; {plan}"
