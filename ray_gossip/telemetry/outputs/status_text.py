@@ -16,6 +16,7 @@ from ray_gossip.events.notice_codes import is_silenced, warning_code, with_code
 from ray_gossip.events.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
 from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import is_remote, run_command
+from ray_gossip.telemetry.outputs.curve_table import CURVES_FILE
 from ray_gossip.telemetry.state.summary import main_metric_names
 from ray_gossip.telemetry.state.swarm_state import News, PeerState, SwarmState
 from ray_gossip.telemetry.state.symptom_tally import format_peers
@@ -320,7 +321,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO, 
         *(("faults", text) for text in _fault_recovery_lines(summary["recovery"])),
         *(("mean", text) for text in filter(None, [summary["plain_mean"]]) if not is_silenced("plain_mean", silence)),
         *(("slow", text) for text in summary["slow_peers"] if not is_silenced("slow_peer", silence)),
-        *file_lines(location(run_dir), has_model=bool(summary["model"])),
+        *file_lines(location(run_dir), has_model=bool(summary["model"]), has_table=(run_dir / CURVES_FILE).exists()),
     ]
     stream.write("\n" + format_labelled_lines(lines))
     stream.flush()
@@ -330,9 +331,11 @@ def format_labelled_lines(lines: Sequence[tuple[str, str]]) -> str:
     return "".join(f"{name:<9} {to_masked_printable_line(text)}\n" for name, text in lines)
 
 
-def file_lines(place: str, *, has_model: bool) -> list[tuple[str, str]]:
+def file_lines(place: str, *, has_model: bool, has_table: bool = False) -> list[tuple[str, str]]:
     """Returns the label and text of lines that say where the files of a run are, and how to open them."""
-    lines = [("files", f"{place}: {'model.pt, ' if has_model else ''}summary.json, events.jsonl, config.yaml")]
+    is_present = {"model.pt": has_model, CURVES_FILE: has_table}
+    names = ("model.pt", "summary.json", CURVES_FILE, "events.jsonl", "config.yaml")
+    lines = [("files", f"{place}: {', '.join(name for name in names if is_present.get(name, True))}")]
     if is_remote(place):
         return [*lines, ("download", run_command("fetch", place))]
     run_dir = Path(place)

@@ -294,6 +294,11 @@ class TestPrintedSummary:
         assert "f1 0.5" in elsewhere
         assert "tensorboard --logdir /data/mine\n" in elsewhere
 
+    def test_summary_names_the_table_of_curves_if_it_was_written(self, tmp_path):
+        assert "model.pt, summary.json, events.jsonl, config.yaml\n" in self.text(tmp_path)
+        (tmp_path / "curves.csv").touch()
+        assert "model.pt, summary.json, curves.csv, events.jsonl, config.yaml\n" in self.text(tmp_path)
+
     def test_summary_handles_run_without_results(self):
         unknown = [
             "averaged_tensors",
