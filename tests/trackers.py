@@ -17,6 +17,7 @@ from typing import Any
 
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
+from ray_gossip.telemetry.outputs.curves import is_repeated_curve
 from ray_gossip.telemetry.outputs.trackers.mlflow import valid_name
 from tests.job.waiting import wait_for
 
@@ -96,14 +97,18 @@ def serve_mlflow(folder: Path) -> Iterator[MlflowServer]:
 
 
 def tensorboard_points(run_dir: Path) -> list[Point]:
-    """Returns all points as TensorBoard's own reader finds them, under the names that trackers give them."""
+    """Returns each curve's points once, as TensorBoard's own reader finds them, under the names of the trackers."""
     points = []
-    for path in [*run_dir.glob("swarm/*.tfevents.*"), *run_dir.glob("peer-*/*.tfevents.*")]:
+    for path in [*run_dir.glob("swarm/events.out.*"), *run_dir.glob("peer-*/events.out.*")]:
         suffix = "" if path.parent.name == "swarm" else f"/{path.parent.name}"
         for event in LegacyEventFileLoader(str(path)).Load():
             scalars = [value for value in event.summary.value if value.HasField("simple_value")]
             at = (event.step, round(1000 * event.wall_time))
-            points += [(value.tag + suffix, *at, str(value.simple_value)) for value in scalars]
+            points += [
+                (value.tag + suffix, *at, str(value.simple_value))
+                for value in scalars
+                if not is_repeated_curve(value.tag)
+            ]
     assert points
     return sorted(points)
 

@@ -13,7 +13,7 @@ from itertools import chain
 from pathlib import Path
 
 import ray
-from ray.util.placement_group import PlacementGroup
+from ray.util.placement_group import PlacementGroup, get_current_placement_group
 
 from ray_gossip import __version__
 from ray_gossip.config.factory import NAMED, Factories
@@ -57,7 +57,7 @@ from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.log_files import DriverLogHandler
 from ray_gossip.telemetry.outputs.status_text import format_events
 from ray_gossip.telemetry.replay import restore_observer
-from ray_gossip.telemetry.run_log import RunLog
+from ray_gossip.telemetry.run_log import RunLog, Shown
 from ray_gossip.telemetry.state.summary import Summary, mean_metrics
 from ray_gossip.telemetry.state.swarm_state import News, SwarmState
 from ray_gossip.text import format_count, shell_command
@@ -84,6 +84,7 @@ class Run:
         terms: how messages name the options that resume it.
         lease: lets the peers outlive this process. None: they end with it.
         live_peers: the peers of an earlier driver, which this run takes over instead of starting its own.
+        is_in_sweep: hides the run from TensorBoard, where the sweep shows it as one run.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Run:
         terms: OptionNames = COMMAND_LINE,
         lease: Lease | None = None,
         live_peers: Mapping[int, LivePeer] | None = None,
+        is_in_sweep: bool = False,
     ) -> None:
         self.config = config
         self.run_dir = run_dir
@@ -127,6 +129,7 @@ class Run:
             last_valid_steps=resume_point.last_tensorboard_steps(),
             # Live peers and their replacements keep the code with which they began.
             commit=None if live_peers else describe_commit(_code_folder(config, terms)),
+            shown=_shown_in_tensorboard(is_in_sweep=is_in_sweep),
         )
         if live_peers:
             self._log.continue_log()
@@ -510,6 +513,14 @@ class Run:
             self._coordinator.observe(record)
             for notice in self._coordinator.take_notices():
                 self._log.write(notice)
+
+
+def _shown_in_tensorboard(*, is_in_sweep: bool) -> Shown:
+    if is_in_sweep:
+        return "nothing"
+    # Tune runs each trial in a placement group, and writes its row of HParams.
+    is_in_tuner = ray.is_initialized() and get_current_placement_group() is not None
+    return "curves" if is_in_tuner else "curves and row"
 
 
 def _code_folder(config: Config, terms: OptionNames) -> str | None:

@@ -7,7 +7,7 @@ It runs in the driver.
       events.jsonl      every record, one JSON object a line, in the order of arrival
       state.json        the state of a long run, so that readers can skip most of its events
       peer-00/ ...      TensorBoard, a run for each of the first peers: `curves` lists the tags
-      swarm/            TensorBoard, the swarm: means and extremes under the peers' tags, consensus distance
+      swarm/            TensorBoard, the swarm: means and extremes, consensus distance, the row of HParams
       summary.json      the results, written at the end
 
 `observer` owns the current state of a run. `state` folds records into it, `diagnostics` warns of problems,

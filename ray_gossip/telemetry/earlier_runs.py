@@ -31,7 +31,7 @@ _FILES = (
     "events.jsonl",
 )  # the log identifies a run: it is last
 _MODEL = ("model.pt", "model.json")
-_CURVES = ("swarm/events.out.tfevents.*", "peer-[0-9]*/events.out.tfevents.*", "peer-[0-9]*/loop")
+_CURVES = ("swarm/events.out.*", "peer-[0-9]*/events.out.*", "peer-[0-9]*/loop")
 _CHECKPOINTS = (f"checkpoints/{'[0-9]' * 9}", "checkpoints/parting")
 _MAX_UNTRAINED_BYTES = 1_000_000  # of events.jsonl; a run that never trained has only a few lines with tracebacks
 

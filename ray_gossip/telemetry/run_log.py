@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, Literal
 
 from ray_gossip.config.loading import dump, with_absolute_paths
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
@@ -21,7 +21,8 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.system.csv_files import write_csv
 from ray_gossip.system.environment import TRIAL_CLEANUP_S
-from ray_gossip.system.storage import AppendOnlyFile, open_atomic
+from ray_gossip.system.mirror import location
+from ray_gossip.system.storage import AppendOnlyFile, basename, open_atomic
 from ray_gossip.telemetry.lease_file import LEASE_FILE
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.outputs.curve_table import CURVES_FILE, CurvePoint, curve_files, read_curves
@@ -33,7 +34,16 @@ from ray_gossip.telemetry.outputs.curves import (
     summary_text_panel,
 )
 from ray_gossip.telemetry.outputs.data_pictures import draw_pictures
-from ray_gossip.telemetry.outputs.event_file import EventFile, image_value, latest_point_times
+from ray_gossip.telemetry.outputs.event_file import (
+    SHOWN_PREFIX,
+    EventFile,
+    append_event,
+    image_value,
+    latest_point_times,
+    scalar_values,
+    shown_name,
+)
+from ray_gossip.telemetry.outputs.hparams_row import config_values, result_scalars, row_start
 from ray_gossip.telemetry.outputs.trackers.tracker import Status
 from ray_gossip.telemetry.outputs.trackers.uploads import Upload, finish_uploads, prepare_uploads
 from ray_gossip.telemetry.replay import HEARTBEAT_S, read_records
@@ -110,6 +120,10 @@ MODEL_FILES = ("model.pt", "model.json", "config.yaml")  # those that `load_mode
 # The files that a run overwrites in its folder.
 RUN_FILES = ("events.jsonl", "summary.json", *MODEL_FILES, CURVES_FILE, STATE_FILE, LEASE_FILE)
 
+# What TensorBoard shows of a run. A user's Tuner writes a trial's row of HParams, and a sweep also its curves.
+Shown = Literal["curves and row", "curves", "nothing"]
+
+_ROW_FILE = f"swarm/{SHOWN_PREFIX}0.hparams"  # it sorts first, because TensorBoard may follow only the last file
 _KEEP_ALL: Mapping[str, int] = {}
 _MAX_STOP_CURVE_BYTES = 5_000_000  # of event files, which take 1.5 s to become a table
 _STATE_EVERY_BYTES = 1_000_000  # of events.jsonl; a reader replays that much in a fraction of a second
@@ -131,6 +145,7 @@ class RunLog:
         started_at: the Unix time from which the summary's durations count. Default: now.
         last_valid_steps: for a resumed run, the last valid step of each TensorBoard folder. Later points are discarded.
         commit: of the user's code, with which the initial peers start.
+        shown: with "nothing", the event files are hidden. A run that goes on with another value shows them.
     """
 
     def __init__(
@@ -142,10 +157,12 @@ class RunLog:
         started_at: float | None = None,
         last_valid_steps: Mapping[str, int] = _KEEP_ALL,
         commit: str | None = None,
+        shown: Shown = "curves and row",
     ) -> None:
         self.run_dir = run_dir
         self.run_id = run_id
         self._commit = commit
+        self._shown = shown
         self._observer = observer
         self._state = observer.state
         self._config = observer.config
@@ -175,6 +192,7 @@ class RunLog:
         with _reraise_as_swarm_error(self.run_dir / "events.jsonl"):
             self._events = AppendOnlyFile(self.run_dir / "events.jsonl")
         self._files.callback(self._events.close)
+        self._prepare_tensorboard()
         self._add_panels(custom_scalars_layout(self._config), config_text_panel(self._config))
 
         self._uploads = prepare_uploads(self._config, self.run_dir, identity=f"{self.run_id} {self._started_at}")
@@ -188,6 +206,18 @@ class RunLog:
             self._add_pair_count_image()
             self._write_curve_table(is_interrupted=isinstance(sys.exc_info()[1], (KeyboardInterrupt, SystemExit)))
         self._is_closed = True
+
+    def _prepare_tensorboard(self) -> None:
+        """Shows the curves of a trial that trains on outside its sweep, and replaces the row of an earlier config."""
+        with self._tolerate_full_disk():
+            if self._shown != "nothing":
+                for path in curve_files(self.run_dir):
+                    if path.name != shown_name(path):
+                        path.replace(path.with_name(shown_name(path)))
+            if self._shown == "curves and row":
+                row = row_start(basename(location(self.run_dir.absolute())), config_values(self._config))
+                (self.run_dir / _ROW_FILE).unlink(missing_ok=True)
+                append_event(self.run_dir / _ROW_FILE, row, step=0, wall_time=time.time())
 
     def _write_curve_table(self, *, is_interrupted: bool) -> None:
         """Writes `curves.csv`, unless a stop, which has a deadline, would have to wait for the curves of many hours."""
@@ -321,7 +351,8 @@ class RunLog:
         self.save_file("summary.json", f"{text}\n".encode(errors=_ESCAPED))
         self._summary = json.loads(text)
         if not self._is_closed:
-            self._add_panels(summary_text_panel(self._summary))
+            results = result_scalars(self._summary) if self._shown == "curves and row" else {}
+            self._add_panels(summary_text_panel(self._summary), *scalar_values(results))
         return self._summary
 
     def save_file(self, name: str, content: bytes | Iterable[bytes]) -> Path:
@@ -350,17 +381,15 @@ class RunLog:
             self._screen_notifier.say_once("write_failed", text)
 
     def _add_panels(self, *values: Any) -> None:
-        """Adds texts, images or a layout to the swarm's TensorBoard run, at the step of the last round."""
+        """Adds texts, images, results or a layout to the swarm's TensorBoard run, at the step of the last round."""
         step = self._state.last_round.local_step if self._state.last_round else 0
         with self._tolerate_full_disk():
             self._add_values("swarm", *values, step=step, wall_time=time.time())
 
     def _add_scalars(self, points: ScalarPoints, *, wall_time: float) -> None:
-        from tensorboard.compat.proto.summary_pb2 import Summary
-
         drawn_until = self._drawn_until.get(points.run, {})
         tags = [tag for tag in points.values if wall_time > drawn_until.get(tag, -math.inf)]
-        if values := [Summary.Value(tag=tag, simple_value=points.values[tag]) for tag in tags]:
+        if values := scalar_values({tag: points.values[tag] for tag in tags}):
             self._add_values(points.run, *values, step=points.step, wall_time=wall_time)
 
     def _add_pair_count_image(self) -> None:
@@ -388,7 +417,9 @@ class RunLog:
 
     def _add_values(self, run: str, *values: Any, step: int, wall_time: float) -> None:
         if run not in self._event_files:
-            self._event_files[run] = EventFile(self.run_dir / run, last_valid_step=self._last_valid_steps.get(run))
+            self._event_files[run] = EventFile(
+                self.run_dir / run, last_valid_step=self._last_valid_steps.get(run), is_hidden=self._shown == "nothing"
+            )
             self._files.callback(self._event_files[run].close)
         self._event_files[run].add(*values, step=step, wall_time=wall_time)
 

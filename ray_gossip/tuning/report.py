@@ -79,7 +79,7 @@ def _report_of(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdict, plac
 
 def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folder: Path) -> Report:
     """Writes the report of the sweep in `place` into `folder`, and returns it."""
-    from ray_gossip.tuning.hparams import write_final_rows, write_first_screen  # loads Ray
+    from ray_gossip.tuning.hparams import write_final_runs, write_first_screen  # loads Ray
     from ray_gossip.tuning.plots import draw_cards, draw_plots  # loads matplotlib
 
     sweep = sweep.with_masked_secrets()
@@ -108,7 +108,7 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     sentences = [*(answer(sweep, each) for each in rankings), *replace(verdict, answers=[]).lines]
     cards = draw_cards(sweep, rankings, sentences)
     write_first_screen(cards, [*verdict.lines, *report["assumptions"]], place=place, folder=folder)
-    write_final_rows(sweep, rankings, place=place, folder=folder)
+    write_final_runs(sweep, rankings, place=place, folder=folder)
     return dict(json.loads(report_json))
 
 

@@ -23,10 +23,8 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.migrations.sweeps import upgrade_result, upgrade_tune_state
 from ray_gossip.system import storage
 from ray_gossip.tuning.baselines import Point
-from ray_gossip.tuning.hparams import FILE
 
 SEARCH_STATE_KEY = "ray_gossip"  # among the attributes of Tune's controller, in its state file
-_LOG_FILES = (EXPR_RESULT_FILE, FILE)
 
 
 @dataclass(frozen=True)
@@ -119,7 +117,7 @@ def read_trial_results(place: str, trial: str) -> Iterator[dict[str, Any]]:
 
 
 class RestoreLogs(Callback):
-    """Copies the logs of a trial's earlier attempts to Tune's staging folder, so that the loggers append to them.
+    """Copies the results of a trial's earlier attempts to Tune's staging folder, so that the loggers continue them.
 
     Otherwise new logs would overwrite them, because Tune restores logs only for trials that it has checkpointed. This
     callback must come before the loggers.
@@ -133,7 +131,7 @@ class RestoreLogs(Callback):
 
     def on_trial_start(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         trial.init_local_path()
-        for path in (Path(trial.local_path, name) for name in _LOG_FILES):
-            if not path.exists():
-                with contextlib.suppress(FileNotFoundError):
-                    storage.write_atomically(path, storage.read(storage.join_path(self._place, str(trial)), path.name))
+        path = Path(trial.local_path, EXPR_RESULT_FILE)
+        if not path.exists():
+            with contextlib.suppress(FileNotFoundError):
+                storage.write_atomically(path, storage.read(storage.join_path(self._place, str(trial)), path.name))

@@ -229,6 +229,7 @@ class SwarmTrial(tune.Trainable):
                 start=self._start,
                 checkpoints=place,
                 resume_point=before,
+                is_in_sweep=True,
             )
         )
         self._start = None

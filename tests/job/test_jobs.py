@@ -19,8 +19,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from ray_gossip.telemetry.outputs.curve_table import read_curves
 from tests.job.networks import ENDLESS
 from tests.job.nodes import start_node
 from tests.job.processes import Process, family, wait_until_gone
@@ -235,9 +235,8 @@ def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head,
     assert "interrupted: stopping the trials" in head.job_log("sweep")
     assert json.loads((sweep / "report.json").read_text())["trials"]["unfinished"] == 1
     assert (trial / "summary.json").exists()
-    curves = EventAccumulator(str(trial / "peer-00"))
-    curves.Reload()
-    assert curves.Scalars("train/loss")[-1].step > curves.Scalars("train/loss")[0].step
+    steps = [point.step for point in read_curves(trial, "peer-00") if point.metric == "train/loss"]
+    assert steps[-1] > steps[0]
 
 
 def test_submitted_job_trains_and_its_model_is_fetched(head: Head, tmp_path: Path) -> None:

@@ -126,6 +126,7 @@ def test_trainer_inside_ray_tuner_logs_hparams_and_peer_curves(ray: str, folder:
         assert summary["final_outcome"] == ["averaged", "averaged"]
         own = EventAccumulator(str(trial)).Reload()
         assert "_hparams_/session_start_info" in own.summary_metadata
+        assert "_hparams_/session_start_info" not in EventAccumulator(str(trial / "swarm")).Reload().summary_metadata
         assert "ray/tune/accuracy" in own.Tags()["scalars"]
         for peer in ("peer-00", "peer-01"):
             assert len(EventAccumulator(str(trial / peer)).Reload().Scalars("accuracy")) == 20

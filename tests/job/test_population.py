@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
-from tensorboard.plugins.hparams import metadata
 
 from ray_gossip.config.loading import load
 from ray_gossip.driver.resources import local_machine_resources
+from ray_gossip.telemetry.outputs.curve_table import read_curves
 from tests.job.pickles import destroy_pickles
 from tests.job.processes import wait_until_gone
 from tests.job.runs import Run
 from tests.job.waiting import SLOWNESS
+from tests.unit.tuning.made_up import hparams_rows_by_trial
 
 pytestmark = pytest.mark.slow
 
@@ -107,11 +108,12 @@ def test_best_config_and_tensorboard_show_final_hyperparameters(population: Run)
     assert results[HOPELESS]["values"]["optimizer.lr"] == ended_with
     best = next(iter(results.values()))
     assert load(population.run_dir / "best.yaml").optimizer.lr == best["values"]["optimizer.lr"]
-    read = board(population)
-    session = read.PluginRunToTagToContent(metadata.PLUGIN_NAME)[f"{HOPELESS}/hparams"]
-    started = metadata.parse_session_start_info_plugin_data(session[metadata.SESSION_START_INFO_TAG])
-    assert started.hparams["optimizer.lr"].number_value == ended_with
-    steps = [event.step for event in read.Tensors(f"{HOPELESS}/peer-00", "eval/accuracy")]
+    runs = [run for run in board(population).Runs() if run != "."]
+    assert len(runs) == len(results), "a trial that changes its values stays one run"
+    assert hparams_rows_by_trial(population.run_dir)[HOPELESS]["optimizer.lr"] == ended_with
+    steps = [
+        each.step for each in read_curves(population.run_dir / HOPELESS, "peer-00") if each.metric == "eval/accuracy"
+    ]
     assert {50, 300} <= set(steps)
 
 

@@ -13,7 +13,7 @@ from ray.tune import ExperimentAnalysis, ResultGrid
 
 from ray_gossip.config.loading import load
 from tests.job.runs import Run, train
-from tests.unit.tuning.made_up import hparams_table
+from tests.unit.tuning.made_up import hparams_rows_by_trial
 
 pytestmark = pytest.mark.slow
 
@@ -55,13 +55,13 @@ def test_moved_sweep_takes_another_condition_and_all_outputs_agree(ray: str, tmp
     assert not load(folder / "best.yaml").emulate.is_enabled
 
     table = pd.read_csv(folder / "results.csv", index_col="trial")
-    *_, rows = hparams_table(tmp_path)
+    rows = hparams_rows_by_trial(tmp_path)
     results = {Path(each.path).name: each.metrics for each in ResultGrid(ExperimentAnalysis(str(folder)))}
     assert [*table.variant] == ["rare", "ddp", "ddp", "rare"]  # DDP wins on the fast link
     for trial in report["ranking"]:
         name = trial["trial"]
         for metric in ("seconds_to_target", "train_s", "bytes_sent", "merged_loss"):
-            others = [table.loc[name, metric], rows[f"moved/{name}/hparams"][f"trial/{metric}"], results[name][metric]]
+            others = [table.loc[name, metric], rows[name][f"(result)/{metric}"], results[name][metric]]
             assert others == pytest.approx([trial["metrics"][metric]] * 3)
 
     slow, slow_ddp, _, fast = table.itertuples()

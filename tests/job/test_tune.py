@@ -146,19 +146,21 @@ def test_trial_folders_follow_ray_tune_layout(sweep: Run) -> None:
         assert {"peer_accuracy", "merged_accuracy", "bytes_sent", "consensus_distance", "local_step"} <= set(rows[0])
 
 
-def test_tensorboard_has_hparams_and_peer_curves_for_every_trial(sweep: Run) -> None:
+def test_tensorboard_has_one_run_with_a_row_for_each_trial(sweep: Run) -> None:
     board = EventMultiplexer().AddRunsFromDirectory(str(sweep.run_dir))
     board.Reload()
+    verdict, *runs = sorted(board.Runs())
+    assert (verdict, [run.split()[0] for run in runs]) == (".", ["curves/001", "curves/002"])
+
     sessions = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)
-    for trial in ("trial-001", "trial-002"):
-        started = metadata.parse_session_start_info_plugin_data(
-            sessions[f"{trial}/hparams"][metadata.SESSION_START_INFO_TAG]
-        )
+    for run in runs:
+        started = metadata.parse_session_start_info_plugin_data(sessions[run][metadata.SESSION_START_INFO_TAG])
         assert {"gossip.alpha", "optimizer.lr"} <= set(started.hparams)
-        assert metadata.SESSION_END_INFO_TAG in sessions[f"{trial}/hparams"]
-        assert board.Tensors(trial, "trial/peer_accuracy")
-        for run in ("peer-00", "peer-01", "swarm"):
-            assert board.Tensors(f"{trial}/{run}", "train/loss")
+        assert metadata.SESSION_END_INFO_TAG in sessions[run]
+        assert board.Tensors(run, "0. sweep/test accuracy")
+    for trial in ("trial-001", "trial-002"):
+        curves = pd.read_csv(sweep.run_dir / trial / "curves.csv").query("metric == 'train/loss'")
+        assert {*curves.source} == {"peer-00", "peer-01", "swarm"}
 
 
 @pytest.mark.slow

@@ -8,7 +8,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ray_gossip.telemetry.outputs.curves import is_repeated_curve
-from ray_gossip.telemetry.outputs.event_file import read_last_valid_step, read_scalar_events
+from ray_gossip.telemetry.outputs.event_file import (
+    HIDDEN_PREFIX,
+    SHOWN_PREFIX,
+    read_last_valid_step,
+    read_scalar_events,
+    shown_name,
+)
 
 CURVES_FILE = "curves.csv"
 
@@ -22,9 +28,17 @@ class CurvePoint(NamedTuple):
 
 
 def curve_files(run_dir: Path, source: str = "*") -> list[Path]:
-    """Returns the event files of the swarm and the peers. Those of one source are in the order of their writing."""
-    files = run_dir.glob(f"{source}/events.out.tfevents.*")
-    return sorted(path for path in files if path.parent.name == "swarm" or path.parent.name.startswith("peer-"))
+    """Returns the event files of the swarm and then the peers. Those of one source are in the order of their writing.
+
+    A hidden file counts once, also after the user has given it a second name for TensorBoard.
+    """
+    files = {
+        (path.parent.name != "swarm", path.parent.name, shown_name(path)): path
+        for prefix in (SHOWN_PREFIX, HIDDEN_PREFIX)
+        for path in run_dir.glob(f"{source}/{prefix}*")
+        if path.parent.name == "swarm" or path.parent.name.startswith("peer-")
+    }
+    return [files[key] for key in sorted(files)]
 
 
 def read_curves(run_dir: Path, source: str = "*") -> Iterator[CurvePoint]:
@@ -41,9 +55,9 @@ def read_curves(run_dir: Path, source: str = "*") -> Iterator[CurvePoint]:
 def _read_valid_points(files: list[Path]) -> Iterator[CurvePoint]:
     """Leaves out the points of training that was lost: a later file says to which step the run has returned."""
     last_valid_steps = {path: read_last_valid_step(path) for path in files}
-    for path in files:
+    for number, path in enumerate(files):
         source = path.parent.name
-        later = [step for other, step in last_valid_steps.items() if other.parent.name == source and other > path]
+        later = [last_valid_steps[other] for other in files[number + 1 :] if other.parent == path.parent]
         last_valid_step = min(later, default=math.inf)
 
         for event, _ in read_scalar_events(path):

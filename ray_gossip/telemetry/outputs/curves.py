@@ -31,6 +31,7 @@ from ray_gossip.events.records import (
     RoundReport,
     Usage,
 )
+from ray_gossip.telemetry.outputs.hparams_row import RESULT
 from ray_gossip.telemetry.state.summary import main_metric_names
 from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmRound, SwarmState
 
@@ -47,15 +48,18 @@ _SWARM_OVERVIEW = {
     "swarm/consensus_distance_before": f"{ROUNDS}/consensus distance before a round",
     "swarm/trouble": f"{ROUNDS}/active warnings",
 }
+_STEPS_PER_S, _IS_SLOW = f"{PEERS}/steps per second", "is slow (factor)"
 _MAX_ALERTS = 3  # curves that name a slow or lost peer; more would push the others off the screen
-_OWN_GROUPS = (f"{PEERS}/", f"{ROUNDS}/", f"{BANDS}/", f"{_REPORTED}/", "round/", "swarm/", "usage/")
+_OWN_GROUPS = (f"{PEERS}/", f"{ROUNDS}/", f"{BANDS}/", f"{RESULT}/", f"{_REPORTED}/", "round/", "swarm/", "usage/")
 _OWN_TAGS = ("train/lr", "train/samples_per_s", "train/data_wait_share", "config", "summary")
 
 
 def is_repeated_curve(tag: str) -> bool:
-    """Returns whether a curve only shows others once more."""
+    """Returns whether a curve only shows others, or the summary, once more. Tables and trackers leave it out."""
+    if tag.endswith((_STEPS_PER_S, _IS_SLOW)):  # only the overview has these
+        return False
     is_overview = tag in _PEER_OVERVIEW.values() or tag in _SWARM_OVERVIEW.values()
-    return is_overview or tag.startswith((f"{PEERS}/", f"{BANDS}/"))
+    return is_overview or tag.startswith((f"{PEERS}/", f"{BANDS}/", f"{RESULT}/"))
 
 
 def mean_min_max_tags(tag: str) -> tuple[str, str, str]:
@@ -256,8 +260,8 @@ class CurveBuilder:
             values[f"{PEERS}/samples per second"] = record.samples_per_s
         elif before is not None and record.wall_time > before.wall_time and record is not peer.first_progress:
             num_steps = record.local_step - before.local_step  # a user's loop may not count its samples
-            values[f"{PEERS}/steps per second"] = num_steps / (record.wall_time - before.wall_time)
-        tag = f"{PEERS}/peer-{record.peer_index:02d} is slow (factor)"
+            values[_STEPS_PER_S] = num_steps / (record.wall_time - before.wall_time)
+        tag = f"{PEERS}/peer-{record.peer_index:02d} {_IS_SLOW}"
         if peer.slowdown is not None and self._add_alert(tag, is_loss=False):
             values[tag] = peer.slowdown
         return values

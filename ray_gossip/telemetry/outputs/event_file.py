@@ -17,6 +17,20 @@ from ray_gossip.system.storage import AppendOnlyFile
 
 _NUMBERS = itertools.count()  # numbers the event files, because TensorBoard reads them in the order of their names
 _FILE_VERSION = "brain.Event:2"
+# TensorBoard lists each folder that has a file with "tfevents" in its name. It ignores the same file as "hidden".
+SHOWN_PREFIX, HIDDEN_PREFIX = "events.out.tfevents.", "events.out.hidden."
+
+
+def shown_name(path: Path) -> str:
+    """Returns the name under which TensorBoard reads an event file, which may be hidden."""
+    return path.name.replace(HIDDEN_PREFIX, SHOWN_PREFIX)
+
+
+def scalar_values(by_tag: Mapping[str, float]) -> list[Any]:
+    """Returns each number as a `Summary.Value`."""
+    from tensorboard.compat.proto.summary_pb2 import Summary
+
+    return [Summary.Value(tag=tag, simple_value=value) for tag, value in by_tag.items()]
 
 
 def image_value(tag: str, png: bytes) -> Any:
@@ -69,7 +83,7 @@ def _read_events(path: Path, *, start: int = 0) -> Iterator[tuple[Any, int]]:
 def latest_point_times(folder: Path) -> dict[str, float]:
     """Returns the time of the latest point of each tag."""
     times: dict[str, float] = {}
-    for path in sorted(folder.glob("events.out.tfevents.*")):
+    for path in sorted(folder.glob(f"{SHOWN_PREFIX}*")):
         for event, _ in read_scalar_events(path):
             times |= dict.fromkeys(event.values, event.wall_time)
     return times
@@ -81,15 +95,17 @@ class EventFile:
     Args:
         folder: created if missing; TensorBoard shows it as a run. Raises OSError if that fails.
         last_valid_step: makes TensorBoard discard the points after this step in the folder's earlier files.
+        is_hidden: gives the file a name that TensorBoard ignores.
     """
 
-    def __init__(self, folder: Path, *, last_valid_step: int | None = None) -> None:
+    def __init__(self, folder: Path, *, last_valid_step: int | None = None, is_hidden: bool = False) -> None:
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog
         from tensorboard.summary.writer.record_writer import RecordWriter
 
         folder.mkdir(parents=True, exist_ok=True)
         now = time.time()
-        name = f"events.out.tfevents.{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
+        prefix = HIDDEN_PREFIX if is_hidden else SHOWN_PREFIX
+        name = f"{prefix}{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
         self._journal = AppendOnlyFile(folder / name)
         self._records = RecordWriter(self._journal)
         self._unwritten_header = [Event(wall_time=now, file_version=_FILE_VERSION)]
@@ -112,32 +128,15 @@ class EventFile:
         self._journal.close()
 
 
-class RewritableEventFile:
-    """An event file whose first event can be replaced. Events are on disk when `rewrite` or `add` returns.
+def append_event(path: Path, *values: Any, step: int, wall_time: float) -> None:
+    """Appends an event with each `Summary.Value` to a file that may be new, and keeps nothing open. Raises OSError."""
+    from tensorboard.compat.proto.event_pb2 import Event
+    from tensorboard.compat.proto.summary_pb2 import Summary
+    from tensorboard.summary.writer.record_writer import RecordWriter
 
-    It keeps no events in memory, because a long sweep has a million, and no open file, because Tune pickles it.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def rewrite(self, first: Any, *, keep_prefix: str) -> None:
-        """Rewrites the file with this first `Event`, followed by the existing ones whose tags have the prefix."""
-        from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
-        from tensorboard.compat.proto.event_pb2 import Event
-
-        existing = LegacyEventFileLoader(str(self._path)).Load() if self._path.exists() else ()
-        kept = [event for event in existing if any(value.tag.startswith(keep_prefix) for value in event.summary.value)]
-        self._write("wb", Event(wall_time=first.wall_time, file_version=_FILE_VERSION), first, *kept)
-
-    def add(self, event: Any) -> None:
-        """Appends an `Event`."""
-        self._write("ab", event)
-
-    def _write(self, mode: str, *events: Any) -> None:
-        from tensorboard.summary.writer.record_writer import RecordWriter
-
-        with self._path.open(mode) as file:
-            writer = RecordWriter(file)
-            for event in events:
-                writer.write(event.SerializeToString())
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.closing(AppendOnlyFile(path)) as file:
+        if not file.num_bytes:
+            RecordWriter(file).write(Event(wall_time=wall_time, file_version=_FILE_VERSION).SerializeToString())
+        event = Event(wall_time=wall_time, step=step, summary=Summary(value=values))
+        RecordWriter(file).write(event.SerializeToString())

@@ -107,6 +107,12 @@ def hparams_table(folder):
     )
 
 
+def hparams_rows_by_trial(folder):
+    """Returns the rows of one sweep by names such as `trial-001`."""
+    rows = hparams_table(folder)[2]
+    return {f"trial-{Path(run).name.split()[0]}": row for run, row in rows.items()}
+
+
 def results_csv(sweep, outcomes):
     """Returns the text of `results.csv`."""
     with tempfile.TemporaryDirectory() as folder:

@@ -15,7 +15,7 @@ from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.report import build_report, write_report
 from ray_gossip.tuning.report_text import print_report
-from tests.unit.tuning.made_up import TARGET, fate, hparams_table, open_board, run_made_up
+from tests.unit.tuning.made_up import TARGET, fate, hparams_rows_by_trial, open_board, run_made_up
 
 RATES = (100, 1000)
 SPACE = (f"space.emulate.mbit_per_s.grid={[*RATES]}", "space.optimizer.lr.grid=[0.1, 0.2]")
@@ -139,8 +139,8 @@ def test_all_outputs_name_the_same_winner(seed, tmp_path):
     assert load(tmp_path / "best.yaml") == configs[0]
     assert not configs[0].emulate.is_enabled
 
-    *_, rows = hparams_table(tmp_path)
-    first = [row for row in rows.values() if row.get("trial/rank") == 1]
+    rows = hparams_rows_by_trial(tmp_path)
+    first = [row for row in rows.values() if row.get("(result)/rank") == 1]
     assert {(row.get("emulate.mbit_per_s"), row["(variant)"], row["optimizer.lr"]) for row in first} == {
         (None if name == "one_peer" else rate, name, lr) for rate, name, lr in expected
     }
@@ -158,4 +158,4 @@ def test_all_outputs_name_the_same_winner(seed, tmp_path):
     ):
         for name in ("train_s", "bytes_sent", "merged_loss", "seconds_to_target"):
             in_table = None if pd.isna(row.get(name)) else row[name]
-            assert trial["metrics"].get(name) == in_table == rows[f"{row.trial}/hparams"].get(f"trial/{name}")
+            assert trial["metrics"].get(name) == in_table == rows[row.trial].get(f"(result)/{name}")

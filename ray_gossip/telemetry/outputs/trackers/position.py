@@ -6,7 +6,9 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from ray_gossip.telemetry.outputs.event_file import ScalarEvent, read_scalar_events
+from ray_gossip.telemetry.outputs.curve_table import curve_files
+from ray_gossip.telemetry.outputs.curves import is_repeated_curve
+from ray_gossip.telemetry.outputs.event_file import ScalarEvent, read_scalar_events, shown_name
 from ray_gossip.telemetry.outputs.trackers.tracker import Tracker
 
 _BATCH_POINTS = 950  # with the last event's, they fit into one request to MLflow
@@ -43,13 +45,15 @@ class Position(BaseModel):
         """Returns the next events and whether the batch is full, and advances `sent_bytes`. The swarm's come first."""
         events: list[ScalarEvent] = []
         num_points = 0
-        for path in [*sorted(run_dir.glob("swarm/*.tfevents.*")), *sorted(run_dir.glob("peer-*/*.tfevents.*"))]:
-            name = str(path.relative_to(run_dir))
+        for path in curve_files(run_dir):
+            name = f"{path.parent.name}/{shown_name(path)}"
             suffix = "" if path.parent.name == "swarm" else f"/{path.parent.name}"  # so that peers stand side by side
             for event, end in read_scalar_events(path, start=self.sent_bytes.get(name, 0)):
-                events.append(event._replace(values={tag + suffix: value for tag, value in event.values.items()}))
+                values = {tag + suffix: value for tag, value in event.values.items() if not is_repeated_curve(tag)}
+                if values:
+                    events.append(event._replace(values=values))
                 self.sent_bytes[name] = end
-                num_points += len(event.values)
+                num_points += len(values)
                 if num_points >= _BATCH_POINTS:
                     return events, True
         return events, False
