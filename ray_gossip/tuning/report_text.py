@@ -105,9 +105,7 @@ def _file_lines(report: Report, *, is_abandoned: bool) -> list[tuple[str, str]]:
 
     if is_remote(folder):
         return [*lines, ("download", run_command("fetch", folder))]
-    lines.append(("curves", shell_command(["tensorboard", "--logdir", folder])))
-    lines.append(("by trial", shell_command(["tensorboard", "--logdir", storage.join_path(folder, "curves")])))
-    return lines
+    return [*lines, ("curves", shell_command(["tensorboard", "--logdir", folder]))]
 
 
 def _train_command(folder: str, name: str) -> str:
