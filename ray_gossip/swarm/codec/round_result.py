@@ -50,7 +50,7 @@ class RoundResult:
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
     is_overtaken: bool = False  # it did not run: the network process has listened, so the message is out of date
     is_behind: bool = False  # its model was outdated; see `RoundDecision`
-    is_absent: bool = False  # see `RoundPlan`. A mean then moves only the reference
+    is_absent: bool = False  # see `Role`. A mean then moves only the reference
     is_fetched: bool = False  # this peer has downloaded the answer afterwards
     is_only_sender: bool = False  # all other members have listened
     comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round

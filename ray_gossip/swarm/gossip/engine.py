@@ -166,7 +166,7 @@ class GossipEngine(PeerEngine):
 
         plan = pacer.add_steps_to_plan(self.codec.planner.plan)
         if self._is_absent(round=round, peer_index=self.peer_index) and plan.format.kind != "exact":
-            plan = plan._replace(is_listening=True, is_absent=True)
+            plan = plan._replace(role="absent")
 
         samples = state.samples
         request = RoundRequest(

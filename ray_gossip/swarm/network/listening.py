@@ -96,7 +96,7 @@ class Listener:
         plan = RoundPlan(
             self._layout.whole_format(next(filter(self._has_room, BIT_WIDTHS))),
             self._reference_id(self._next_round),
-            is_listening=True,
+            role="listener",
             pace=self.pace._replace(interval_s=interval_s),
         )
         return Round(number=self._next_round, wait_s=max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * interval_s), plan=plan)

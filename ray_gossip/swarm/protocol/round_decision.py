@@ -140,7 +140,7 @@ def _agree_on_plan(group: Group, outdated: Sequence[str]) -> RoundPlan:
     return RoundPlan(
         format,
         reference_id,
-        is_listening=not counted,
+        role="sender" if counted else "listener",
         worth=worth_of_mean([plan.worth for plan in counted or plans]),
         pace=pace,
         gradients=GradientPlan(trained_ms=trained_ms),
@@ -166,7 +166,7 @@ def _find_misfit(group: Group, agreed: MessageFormat, can_hold: Callable[[Messag
     """Returns why the members' messages cannot give a mean in the agreed format, if they cannot."""
     plans = group.plans.values()
     has_one_origin = len({(plan.format.kind, plan.reference_id) for plan in plans}) == 1
-    has_listener = any(plan.is_listening and not plan.is_absent for plan in plans)
+    has_listener = any(plan.role == "listener" for plan in plans)
     if not has_one_origin or len(plans) != len(group.members) or (has_listener and agreed.kind != "lasting"):
         return Code.NEW_REFERENCE
 

@@ -27,6 +27,12 @@ RoundKind = Literal[
 ]
 ROUND_KINDS: tuple[RoundKind, ...] = get_args(RoundKind)
 
+Role = Literal[
+    "sender",
+    "listener",  # it sends nothing, and has room for an answer of `format.bits`
+    "absent",  # it listens because of `faults.absent_share`, and counts as missing for the minimum group size
+]
+
 Side = Annotated[int, Field(ge=0, le=1)]  # low rank takes the rows and the columns of the matrices in turn
 _ShortCount = Annotated[int, Field(ge=0, le=MAX_SHORT_COUNT)]
 _Seconds = Annotated[float, Field(ge=0, allow_inf_nan=False)]
@@ -109,12 +115,19 @@ class RoundPlan(NamedTuple):
 
     format: MessageFormat
     reference_id: int = NO_REFERENCE  # equal only for equal references. With gradients, the reference is the model
-    is_listening: bool = False  # it sends nothing, and has room for an answer of `format.bits`
+    role: Role = "sender"
     worth: Worth = Worth()  # of its model, in a round of weights
     pace: PacePlan = PacePlan()
     recovery: RecoveryPlan = RecoveryPlan()
     gradients: GradientPlan = GradientPlan()
-    is_absent: bool = False  # it listens because of `faults.absent_share`, and counts as missing for the minimum
+
+    @property
+    def is_listening(self) -> bool:
+        return self.role != "sender"
+
+    @property
+    def is_absent(self) -> bool:
+        return self.role == "absent"
 
     @property
     def is_lasting(self) -> bool:

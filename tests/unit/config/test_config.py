@@ -398,3 +398,9 @@ def test_choice_may_be_typed_in_any_case_but_other_text_stays():
     loaded = load(overrides=[*typed, "data.root=/Data"])
     assert loaded == load(overrides=[*map(str.lower, typed), "data.root=/Data"])
     assert loaded.data.root.name == "Data"
+
+
+@pytest.mark.parametrize("word", ["engine=hivemind", "gossip.schedule=hivemind", "gossip.average=gradients"])
+def test_absent_peers_are_refused_where_none_could_be_absent(word):
+    with pytest.raises(ConfigError, match=r"faults\.absent_share works only"):
+        load(None, ["faults.absent_share=0.25", word])

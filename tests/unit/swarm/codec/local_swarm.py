@@ -136,7 +136,7 @@ class LocalSwarm:
                     has_second_moments=steps.has_second_moments(peer.state.parameters),
                 ),
             )._replace(
-                is_listening=int(name) in listening,
+                role="listener" if int(name) in listening else "sender",
                 worth=Worth(age=int(int(name) not in behind), max_lag=0),
                 recovery=WITHOUT_DOWNLOADS,
             )

@@ -153,7 +153,7 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
 HEADER_PLAN = RoundPlan(
     MessageFormat("lasting", 4, 70, 5, 3, 0.25, True, 1, False, True, (7, 9)),
     reference_id=-1,
-    is_listening=True,
+    role="listener",
     worth=Worth(900, 40, 300, 20, 64),
     pace=PacePlan(0.5, True, 0.25, 4, 30, 2, 0.125),
     recovery=RecoveryPlan(5, True, False, True),

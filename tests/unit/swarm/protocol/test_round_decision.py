@@ -40,7 +40,7 @@ def decide(plans, *, can_hold=lambda format: True, **options):
         pytest.param([plan(1, age=10)] * 2 + [plan(2)] * 2, "AB", id="the further of equal sides"),
         pytest.param([plan(1)] * 2 + [plan(2)] * 2, "CD", id="a tie"),
         pytest.param([plan(1, age=100)] * 2 + [plan(2)] * 3, "AB", id="most are outdated"),
-        pytest.param([plan(1, age=100)] * 2 + [plan(2)] + [plan(2, is_listening=True)] * 2, "AB", id="those listen"),
+        pytest.param([plan(1, age=100)] * 2 + [plan(2)] + [plan(2, role="listener")] * 2, "AB", id="those listen"),
         pytest.param([plan(1, previous_id=2), plan(2), plan(2)], "A", id="only one has the latest answer"),
         pytest.param([plan(1), plan(2), plan(3)], "ABC", id="all differ"),
         pytest.param([plan(1), plan(1), plan(2, asks_to_rebuild=True)], "ABC", id="one cannot catch up"),
@@ -69,7 +69,7 @@ def test_gradients_of_a_replaced_model_count_only_if_there_are_no_others(are_beh
 def test_group_agrees_on_what_all_can_afford():
     first = plan(1, bits=8, num_stripes=2, share=0.5, step=5, interval_steps=4, step_s=0.1, interval_s=0.4)
     second = plan(1, bits=16, num_stripes=4, step=7, interval_steps=2, step_s=0.3, interval_s=0.3)
-    agreed = decide([first, second, plan(1, bits=4, is_listening=True)]).plan
+    agreed = decide([first, second, plan(1, bits=4, role="listener")]).plan
     assert agreed.format == first.format._replace(bits=4)
     assert agreed.pace == first.pace._replace(step=7, step_s=0.3, interval_s=0.3)
 
