@@ -2,7 +2,7 @@
 #     python jobs/tune.py configs/tune_cifar10_cpu.yaml data.download=true --run-dir $PWD/runs/cifar10
 #
 # Eight peers train a small ResNet on CIFAR-10 without a GPU, with three group sizes, two minimums and two values of
-# alpha. The leaders, the default and DDP get three seeds: up to 21 trials of one epoch, in about an hour on two cores.
+# alpha. The leaders, the default and DDP get two seeds: 16 trials of one epoch, in 75 minutes on two slow cores.
 swarm:
   num_peers: 8
   cpus_per_peer: 0.25
@@ -41,3 +41,4 @@ space:
 tune:
   scheduler: none  # so that each setting is in effects.png
   baselines: [ddp]
+  seeds: 2
