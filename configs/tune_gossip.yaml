@@ -1,7 +1,7 @@
 # ray-gossip tune configs/tune_gossip.yaml
 #
 # Six combinations of group size, minimum group size and alpha train on handwritten digits, without a GPU. The default
-# and the three leaders get three seeds: 14 trials, in about three minutes. docs/groups.md explains the keys.
+# and the three leaders get three seeds: 14 trials, in a few minutes. docs/groups.md explains the keys.
 #
 # The conditions are hard on purpose, so that each setting matters. Do not copy them into a real run.
 swarm:
