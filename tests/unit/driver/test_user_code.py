@@ -161,7 +161,7 @@ def test_factory_for_a_cluster_is_checked_as_far_as_it_imports(source, function,
     ("source", "mistake"),
     [
         ("import a_package_that_is_not_there", "a_package_that_is_not_there"),
-        ("import sys\nsys.exit(3)", "SystemExit: 3 ({file}, line 2)"),
+        ("code = 3\nraise SystemExit(code)", "SystemExit: 3 ({file}, line 2)"),
         ("build = 'text'", "cannot be called"),
         ("def build():\n    return 1 / 0", "ZeroDivisionError: division by zero ({file}, line 2)"),
         ("def build():\n    raise OSError('a\\nb')", "OSError: a\\nb ({file}, line 2)"),
