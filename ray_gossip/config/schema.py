@@ -196,7 +196,7 @@ class Config(Section):
             "hivemind" in (self.engine, self.gossip.schedule) or self.gossip.averages_gradients
         ):
             raise ValueError(
-                "faults.absent_share works only with rounds of weights in our own groups, and not with hivemind or "
+                "faults.absent_share does not work with engine=hivemind, gossip.schedule=hivemind or "
                 "gossip.average=gradients; leave it out"
             )
 

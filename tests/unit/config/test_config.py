@@ -402,5 +402,5 @@ def test_choice_may_be_typed_in_any_case_but_other_text_stays():
 
 @pytest.mark.parametrize("word", ["engine=hivemind", "gossip.schedule=hivemind", "gossip.average=gradients"])
 def test_absent_peers_are_refused_where_none_could_be_absent(word):
-    with pytest.raises(ConfigError, match=r"faults\.absent_share works only"):
+    with pytest.raises(ConfigError, match=r"faults\.absent_share does not work"):
         load(None, ["faults.absent_share=0.25", word])
