@@ -23,7 +23,7 @@ from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry.run_log import dump_json
 from ray_gossip.tuning.answer import answer
-from ray_gossip.tuning.baselines import BASELINES
+from ray_gossip.tuning.baselines import BASELINES, Point
 from ray_gossip.tuning.comparison import compare
 from ray_gossip.tuning.conditions import RATE_KEY, format_condition
 from ray_gossip.tuning.importance import hyperparameter_importance, scores_at_equal_steps
@@ -47,6 +47,7 @@ from ray_gossip.tuning.verdict import Verdict, build_verdict
 Report = dict[str, Any]
 
 _MAX_NAME_LENGTH = 100  # a condition may list hundreds of peers
+_REAL_RUN: Point = {"emulate": {}, "faults": {}}  # a winner trains without what the sweep has injected
 
 
 def build_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> Report:
@@ -95,11 +96,15 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
         write_atomically(folder / name, content)
 
     trials = [trial for setting in rankings[0].settings for trial in setting.trials]
+    resumable = {
+        trial: each.best.point for each in rankings if each.best and (trial := _resumable_trial(each.best, place))
+    }
     report = _report_of(sweep, rankings, verdict, place)
     report |= {
         "importance": hyperparameter_importance(sweep, trials),
         "importance_metric": scores_at_equal_steps(sweep, trials).name,
-        "resumable": [*dict.fromkeys(filter(None, (_resumable_trial(each.best, place) for each in rankings)))],
+        "resumable": [*resumable],
+        "train_on_overrides": {trial: _overrides_for_real_run(sweep, point) for trial, point in resumable.items()},
         "files": [REPORT_FILE, RESULTS_FILE, CURVES_FILE, *pictures],
     }
     report_json = dump_json(report, indent=2)
@@ -112,13 +117,20 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     return dict(json.loads(report_json))
 
 
-def _resumable_trial(setting: Setting | None, place: str) -> str | None:
+def _resumable_trial(setting: Setting, place: str) -> str | None:
     """Returns the trial of a setting that has kept its checkpoints, if there is one."""
-    for trial in setting.in_order if setting is not None else ():
+    for trial in setting.in_order:
         checkpoints = storage.join_path(storage.join_path(place, trial.name), CHECKPOINTS)
         if trial.has_trained_without_failing and latest_committed_step(checkpoints) is not None:
             return trial.name
     return None
+
+
+def _overrides_for_real_run(sweep: Sweep, point: Point) -> list[str]:
+    """Returns the overrides that end a trial's emulation and faults."""
+    config = sweep.config(point)
+    real = replace_values(config, _REAL_RUN)
+    return [f"{section}=null" for section in _REAL_RUN if getattr(config, section) != getattr(real, section)]
 
 
 def write_live_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> None:
@@ -209,7 +221,7 @@ def _best_config_files(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdi
 
 
 def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str], *, is_ddp_ahead: bool = False) -> str:
-    config = replace_values(sweep.config(best.point), {"emulate": {}, "faults": {}})
+    config = replace_values(sweep.config(best.point), _REAL_RUN)
     chosen = {key: value for key, value in best.point.items() if key not in dict(sweep.condition(best.point))}
 
     lines = ["The verdict of the sweep:"]

@@ -98,7 +98,7 @@ def _file_lines(report: Report, *, is_abandoned: bool) -> list[tuple[str, str]]:
         lines = [("stopped", stopped) if is_abandoned else ("running", age)]
     else:
         lines = [("best", _train_command(folder, each["best_config"])) for each in report["conditions"] if each["best"]]
-        lines += [("train on", _train_on_command(folder, trial)) for trial in report.get("resumable", ())]
+        lines += [("train on", _train_on_command(report, trial)) for trial in report.get("resumable", ())]
         files = [name for name in report.get("files", ()) if not name.endswith(".pdf")]
         pdfs = "; each picture also as a PDF" if len(files) < len(report.get("files", ())) else ""
         lines.append(("files", f"{folder}: {', '.join(files)}{pdfs}"))
@@ -115,8 +115,9 @@ def _train_command(folder: str, name: str) -> str:
     return shell_command(["ray-gossip", "train", config])
 
 
-def _train_on_command(folder: str, trial: str) -> str:
-    options = ["--run-dir", storage.join_path(folder, trial), "--resume"]
+def _train_on_command(report: Report, trial: str) -> str:
+    overrides = report.get("train_on_overrides", {}).get(trial, ())
+    options = ["--run-dir", storage.join_path(report["run_dir"], trial), "--resume", *overrides]
     command = submit_command(*options) if storage.is_ray_job() else shell_command(["ray-gossip", "train", *options])
     return f"{command}   # add a greater length"
 
