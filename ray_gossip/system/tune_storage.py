@@ -1,7 +1,7 @@
 """Ray Tune's access to S3. It outlasts outages, and creates no folders, which takes rights for the whole bucket."""
 
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -19,6 +19,16 @@ def filesystem_for_tune(place: str) -> tuple[Any, str]:
     filesystem, path = fs.FileSystem.from_uri(place)
     options = filesystem.__reduce__()[1][0] | {"background_writes": False}  # they can deadlock Tune's threaded copies
     return fs.PyFileSystem(S3WithoutFolders(s3=fs.S3FileSystem(**options))), path
+
+
+def check_upload(filesystem: Any, folder: str, sizes: Mapping[str, int]) -> None:
+    """Raises OSError unless the files that Tune has copied to `folder` have these sizes, by their names.
+
+    Tune copies with `pyarrow.fs.copy_files`, which ignores the errors of closing a file, which is when an upload ends.
+    """
+    for name, size in sizes.items():
+        if filesystem.get_file_info(f"{folder}/{name}").size != size:
+            raise OSError(f"could not write {folder}/{name}: check the space and your rights there")
 
 
 @fs.FileSystemHandler.register

@@ -36,6 +36,7 @@ from ray_gossip.system import storage
 from ray_gossip.system.environment import TRIAL_CLEANUP_S
 from ray_gossip.system.mirror import Mirror
 from ray_gossip.system.outages import Patience
+from ray_gossip.system.tune_storage import check_upload
 from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt
 from ray_gossip.telemetry.run_log import MODEL_FILES
 from ray_gossip.telemetry.state.summary import Summary
@@ -102,6 +103,7 @@ class SwarmTrial(tune.Trainable):
         self._error = None
         self._open = ExitStack()
         self._start: bytes | None = None  # the snapshot to continue from
+        self._saved_sizes: dict[str, int] = {}  # of the files of the latest snapshot
         self._metrics: Metrics = {}
         self._download_progress: str | None = None  # until a result has reported it
         self._scores: Scores
@@ -136,6 +138,13 @@ class SwarmTrial(tune.Trainable):
         assert self._run is not None
         Path(checkpoint_dir, _SNAPSHOT_FILE).write_bytes(self._run.snapshot())
         Path(checkpoint_dir, METRICS_FILE).write_text(json.dumps(self._metrics))
+        self._saved_sizes = {path.name: path.stat().st_size for path in Path(checkpoint_dir).iterdir()}
+
+    def save(self, checkpoint_dir: str | None = None) -> Any:
+        """Fails if the checkpoint has not arrived. Otherwise Tune would delete a good one in its favor."""
+        result = super().save(checkpoint_dir)
+        check_upload(result.checkpoint.filesystem, result.checkpoint.path, self._saved_sizes)
+        return result
 
     def step(self) -> dict[str, Any]:
         if self._error is not None:

@@ -8,6 +8,7 @@ import time
 from dataclasses import replace
 
 import pytest
+from pyarrow import fs
 
 from ray_gossip import cli
 from ray_gossip.checkpoints.manifest import PARTING_STEP, Manifest, describe_checkpoint_damage, list_manifests
@@ -18,6 +19,7 @@ from ray_gossip.driver.coordinator_runner import CoordinatorRunner
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import outages, storage
 from ray_gossip.system.outages import Patience, Service, request_pool
+from ray_gossip.system.tune_storage import check_upload, filesystem_for_tune
 from ray_gossip.tuning.stored import read_trial_results
 from ray_gossip.tuning.sweep import read_saved_tree
 from tests.job.waiting import wait_for
@@ -208,3 +210,18 @@ def test_sweep_does_not_look_empty_when_the_token_has_expired(bucket):
         [*read_trial_results(HOME, "trial")]
     with pytest.raises(ConfigError, match="cannot read the sweep"):
         read_saved_tree(HOME)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("refused", ["?uploads", "partNumber=2"])
+def test_checkpoint_that_the_bucket_has_refused_to_tune_is_noticed(bucket, tmp_path, refused):
+    (tmp_path / "swarm.pt").write_bytes(bytes(size := 15 << 20))
+    filesystem, path = filesystem_for_tune(HOME)
+    fs.copy_files(str(tmp_path), f"{path}/first", destination_filesystem=filesystem)  # as Tune does
+    check_upload(filesystem, f"{path}/first", {"swarm.pt": size})
+
+    s3 = bucket.backend
+    bucket.backend = lambda request, body: (400, [], b"") if refused in request.path else s3(request, body)
+    fs.copy_files(str(tmp_path), f"{path}/second", destination_filesystem=filesystem)
+    with pytest.raises(OSError, match=r"could not write .*/second/swarm\.pt"):
+        check_upload(filesystem, f"{path}/second", {"swarm.pt": size})
