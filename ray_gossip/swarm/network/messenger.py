@@ -41,6 +41,7 @@ Result = TypeVar("Result")
 
 GONE = (P2PDaemonError, P2PHandlerError, ConnectionError)
 ANSWER_S = 5.0  # a live peer answers a non-blocking call within this time, even on busy cores
+_REPEAT_S = 1.0  # between two requests for a sync
 _REFUSAL_S = 0.25  # a machine that refuses a connection does so within one round trip
 _MAX_DIALED = 10_000
 _MAX_CPU_WAIT_S = 0.5
@@ -175,12 +176,19 @@ class Messenger:
         return found
 
     async def wait_for_answer(self, asked: Sequence[str], has_answer: Callable[[], bool]) -> None:
-        """Waits until one of the peers that were just asked has answered, or none will. Dead ones cost no time."""
+        """Waits until one of the peers that were just asked for a sync has answered, or none will.
+
+        Dead ones cost no time. The question is repeated, because it or its answer is dropped while an equal one is
+        under way, even if that has already had its effect.
+        """
 
         def is_over() -> bool:
             return has_answer() or not any(self._may_answer(peer_id) for peer_id in asked)
 
-        await self.wait_for(is_over, within_s=2 * ANSWER_S)  # for the question, and for its answer
+        deadline = time.monotonic() + 2 * ANSWER_S  # for the question, and for its answer
+        while not await self.wait_for(is_over, within_s=_REPEAT_S) and time.monotonic() < deadline:
+            for peer_id in asked:
+                self._protocol.membership.sync_with(peer_id)
 
     def _may_answer(self, peer_id: str) -> bool:
         return peer_id in self._calls or self.was_reached(peer_id) or peer_id in self._poller.connections
