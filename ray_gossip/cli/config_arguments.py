@@ -79,7 +79,7 @@ def load_resumed_config(run_dir: Path, arguments: Sequence[str]) -> tuple[Config
 
 
 def extend_module_path(folder: str | None) -> None:
-    """Looks for the user's modules first in the current folder, as `python -m` does, and last in this one."""
+    """Looks for the user's modules first in the current folder, as `python -m` does, and later in this one."""
     try:
         cwd = str(Path.cwd())
     except FileNotFoundError:
@@ -88,6 +88,11 @@ def extend_module_path(folder: str | None) -> None:
         sys.path.insert(0, cwd)
     if folder is not None and (absolute := str(Path(folder).absolute())) not in sys.path:
         sys.path.append(absolute)
+
+    # Python begins with the script's folder, where jobs/train.py would hide the user's train.py.
+    script_folder = str(Path(sys.argv[0]).resolve().parent)
+    if script_folder != cwd:
+        sys.path.sort(key=lambda each: each == script_folder)
 
 
 def _local_file(name: str) -> Path:
