@@ -88,6 +88,8 @@ def _evaluate(
     """Evaluates in rank 0. A long evaluation reports how far it is, and ends early at a stop."""
     if session.ranks.rank > 0:
         return
+    if model == "peer":
+        session.report_progress()  # so that the training loss beside this evaluation ends at its step
     index, split, reported_at = session.peer_index, session.config.data.evaluated_split, time.monotonic()
 
     def report_progress(share_done: float) -> None:

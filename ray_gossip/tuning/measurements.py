@@ -184,7 +184,7 @@ def _latest_distance(state: SwarmState) -> float:
 
 
 def _latest_scores(peer: PeerState) -> dict[str, float]:
-    scores = dict(peer.reported)
+    scores = dict(peer.reported) | ({} if peer.loss is None else {"train_loss": peer.loss})
     if peer.evaluation is not None:
         scores |= {**peer.evaluation.metrics, "peer_loss": peer.evaluation.loss}
         if peer.evaluation.accuracy is not None:

@@ -4,7 +4,7 @@
 | --- | --- |
 | `local_step` | the step of the latest evaluation that all live peers have done; schedulers compare trials at it |
 | `peer_accuracy`, `peer_loss` | of the peers' own models in that evaluation, mean over the live peers |
-| `train_loss` | mean over the live peers |
+| `train_loss` | of their latest steps before that evaluation |
 | `merged_accuracy`, `merged_loss` | of the averaged model, at the end |
 | `merged_test_accuracy`, `merged_test_loss` | the same on the test split, if `data.holdout` gives the others theirs |
 | `bytes_sent` | by all peers until that evaluation; in the last result, also in the final average |
@@ -183,6 +183,7 @@ class Scores:
             "finished": int(summary is not None),
             **self._target_metrics,
             **self._swarm_metrics(),
+            "train_loss": measured.scores.get("train_loss", now.scores.get("train_loss", math.nan)),
         }
         own = {
             f"reported/{name}" if name.partition("/")[0] in RESERVED_BY_TUNE else name: value
@@ -220,7 +221,6 @@ class Scores:
             rescaled_share = state.rescaled_rounds["rescaled"] / num_reported
 
         return {
-            "train_loss": _mean(peer.loss for peer in peers),
             "mean_consensus_distance": _ratio(state.distance_sum, state.num_distances),
             **rounds,
             "rounds_per_peer": _ratio(rounds["rounds_averaged"], len(state.initial_peers)),
@@ -267,11 +267,6 @@ def comparable_objective_value(objective: Objective, metrics: Metrics) -> float:
         if value is not None and math.isfinite(value) and share > 0:
             return value / share
     return worst
-
-
-def _mean(values: Iterable[float | None]) -> float:
-    known = [value for value in values if value is not None]
-    return sum(known) / len(known) if known else math.nan
 
 
 def _ratio(part: float, whole: float) -> float:

@@ -14,7 +14,7 @@ from ray_gossip.tuning.outcome import Outcome, Ranking, Setting
 from ray_gossip.tuning.sweep import Sweep
 
 _CURVE_METRICS = (
-    *("peer_accuracy", "peer_loss", "train_loss", "consensus_distance", "rounds_per_peer", "bytes_sent", "train_s"),
+    *("peer_accuracy", "peer_loss", "train_loss", "consensus_distance", "bytes_sent", "train_s"),
     *("merged_accuracy", "merged_loss", "merged_test_accuracy", "merged_test_loss"),
 )
 
