@@ -24,7 +24,7 @@ from ray_gossip.telemetry.outputs.curves import plain_text_panel
 from ray_gossip.telemetry.outputs.event_file import SHOWN_PREFIX, EventFile, append_event, image_value, scalar_values
 from ray_gossip.telemetry.outputs.hparams_row import RESULT, TEXT_KEYS, row_end, row_start, to_hparam_value
 from ray_gossip.tuning.baselines import NO_BASELINE, VARIANT, Point, baseline_of
-from ray_gossip.tuning.metrics import DIVERGED, Metrics, displayed_metric_names
+from ray_gossip.tuning.metrics import DIVERGED, Metrics, displayed_metric_names, user_metric_names
 from ray_gossip.tuning.names import format_trial, format_value
 from ray_gossip.tuning.outcome import Outcome, Ranking
 from ray_gossip.tuning.settings import objective_metric_name
@@ -100,7 +100,8 @@ class _TrialRun:
         # The results between two evaluations repeat the step of the first, but have the figures of later steps.
         if result["local_step"] != self._step or result.get("done"):
             self._step = int(result["local_step"])
-            known = {tag: result[name] for name, tag in self._tags.items() if _is_finite(result.get(name))}
+            tags = {name: f"trial/{name}" for name in user_metric_names(result)} | self._tags
+            known = {tag: result[name] for name, tag in tags.items() if _is_finite(result.get(name))}
             train_s = result["train_s"] if _is_finite(result.get("train_s")) else 0.0
             self._add(*scalar_values(known), after_s=train_s)
 
@@ -202,5 +203,5 @@ def _remove_runs(trials: Sequence[str], place: str) -> None:
             storage.remove_folder(run)
 
 
-def _is_finite(value: float | None) -> bool:
-    return value is not None and math.isfinite(value)
+def _is_finite(value: Any) -> bool:
+    return isinstance(value, int | float) and math.isfinite(value)

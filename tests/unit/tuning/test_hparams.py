@@ -80,7 +80,7 @@ def test_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
 def test_curves_have_each_point_at_its_step(tmp_path):
     logger, trial = start_trial(tmp_path, {"seed": 0}, "space.seed.grid=[0]")
     for step, value in ((0, 9), (60, 1), (60, 9), (120, 2), (120, 9)):
-        trial.last_result = {"local_step": step, "consensus_distance": value, "train_loss": value}
+        trial.last_result = {"local_step": step, "consensus_distance": value, "train_loss": value, "f1": value}
         report(logger, trial, trial.last_result)
     logger.log_trial_start(trial)  # a resumed trial repeats its step too
     report(logger, trial, trial.last_result)
@@ -91,6 +91,7 @@ def test_curves_have_each_point_at_its_step(tmp_path):
     for tag, points in (
         ("0. sweep/consensus distance", [(60, 1), (120, 2)]),
         ("trial/train_loss", [(60, 1), (120, 2)]),
+        ("trial/f1", [(60, 1), (120, 2)]),
         ("(result)/merged_loss", [(120, 3)]),
     ):
         assert [(each.step, each.tensor_proto.float_val[0]) for each in board.Tensors(run, tag)] == points
