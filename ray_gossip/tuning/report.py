@@ -104,7 +104,7 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
         "importance": hyperparameter_importance(sweep, trials),
         "importance_metric": scores_at_equal_steps(sweep, trials).name,
         "resumable": [*resumable],
-        "train_on_overrides": {trial: _overrides_for_real_run(sweep, point) for trial, point in resumable.items()},
+        "train_on_overrides": {trial: _train_on_overrides(sweep, point) for trial, point in resumable.items()},
         "files": [REPORT_FILE, RESULTS_FILE, CURVES_FILE, *pictures],
     }
     report_json = dump_json(report, indent=2)
@@ -126,11 +126,15 @@ def _resumable_trial(setting: Setting, place: str) -> str | None:
     return None
 
 
-def _overrides_for_real_run(sweep: Sweep, point: Point) -> list[str]:
-    """Returns the overrides that end a trial's emulation and faults."""
+def _train_on_overrides(sweep: Sweep, point: Point) -> list[str]:
+    """Returns the overrides that end a trial's emulation and faults, and double the built-in loop's length."""
     config = sweep.config(point)
     real = replace_values(config, _REAL_RUN)
-    return [f"{section}=null" for section in _REAL_RUN if getattr(config, section) != getattr(real, section)]
+    overrides = [f"{section}=null" for section in _REAL_RUN if getattr(config, section) != getattr(real, section)]
+    if config.train.loop is None:
+        key = config.train.length_key
+        overrides.append(f"train.{key}={2 * getattr(config.train, key):.10g}")
+    return overrides
 
 
 def write_live_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> None:

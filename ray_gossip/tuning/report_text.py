@@ -119,7 +119,8 @@ def _train_on_command(report: Report, trial: str) -> str:
     overrides = report.get("train_on_overrides", {}).get(trial, ())
     options = ["--run-dir", storage.join_path(report["run_dir"], trial), "--resume", *overrides]
     command = submit_command(*options) if storage.is_ray_job() else shell_command(["ray-gossip", "train", *options])
-    return f"{command}   # add a greater length"
+    has_length = any(each.startswith("train.") for each in overrides)
+    return command if has_length else f"{command}   # add a greater length, as in train.loop_args"
 
 
 def _ranking_table(report: Report, condition: dict[str, Any]) -> Table:

@@ -81,9 +81,10 @@ def test_resumed_sweep_leaves_the_checkpoints_of_an_earlier_winner(tmp_path):
     [("seed=0", ""), ("faults.absent_share=0.25", " faults=null"), ("emulate.mbit_per_s=10", " emulate=null")],
 )
 def test_winner_trains_on_without_faults_and_emulation(tmp_path, hindrance, overrides):
-    sweep = load("space.optimizer.lr.grid=[0.01, 0.02]", "tune.seeds=1", "tune.baselines=[]", hindrance)
+    sweep = load("space.optimizer.lr.grid=[0.01, 0.02]", "tune.seeds=1", "train.local_steps=35", hindrance)
     outcomes = run_made_up(sweep, lambda point: fate([2, 1 - point["optimizer.lr"]]))
     complete_in_order(sweep, outcomes, tmp_path)
 
     print_report(write_report(sweep, outcomes, place=str(tmp_path), folder=tmp_path), stream=(stream := io.StringIO()))
-    assert f"train on  ray-gossip train --run-dir {tmp_path}/trial-002 --resume{overrides}   #" in stream.getvalue()
+    command = f"ray-gossip train --run-dir {tmp_path}/trial-002 --resume{overrides} train.local_steps=70\n"
+    assert f"train on  {command}" in stream.getvalue()
