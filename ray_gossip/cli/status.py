@@ -7,11 +7,13 @@ ended without a model; 4 if its driver stopped writing before the run ended.
 from __future__ import annotations
 
 import contextlib
+import copy
 import re
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -27,7 +29,7 @@ from ray_gossip.checkpoints.manifest import (
     latest_committed_step,
 )
 from ray_gossip.checkpoints.parting import list_checkpoints
-from ray_gossip.config.loading import dotted_items
+from ray_gossip.config.loading import dotted_items, load
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
@@ -46,7 +48,7 @@ from ray_gossip.telemetry.outputs.status_text import (
     indirect_connection_lines,
     result_lines,
 )
-from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, replay_run
+from ray_gossip.telemetry.replay import ReplayedRun, Replayer, read_records_backwards, read_summary, replay_run
 from ray_gossip.telemetry.run_log import dump_json
 from ray_gossip.telemetry.state.summary import describe_provenance, mean_metrics
 from ray_gossip.telemetry.state.swarm_state import SwarmState
@@ -62,6 +64,7 @@ _REFRESH_S = 1.0  # how often a watched run is read
 _SWEEP_SILENT_S = 300.0  # without a new report, after which the driver of a sweep counts as gone
 _READ_FILES = ("events.jsonl", "config.yaml", "summary.json", "state.json", "checkpoints.json", "lease.json")
 _COMPARED = ("merged_accuracy", "merged_loss", "merged_metrics", "samples_trained", "wall_s", "bytes_sent", "rounds")
+_FIRST_RESULTS = ("config-1.yaml", "summary-1.json")  # of a run that was lengthened
 _MIN_PAIR_COUNT, _MIN_READY_SHARE = 100, 0.75  # reports that are on their way explain smaller differences
 _MAX_PEERS = 16  # in the table of who averaged with whom
 _MAX_LOST = 16  # peers that get a line each
@@ -160,8 +163,11 @@ def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int
     statuses, results, inputs = [], [], []
     code = HEALTHY
     for place in places:
-        with open_run(_run_to_compare(place)) as (run_dir, _):
+        chosen = _run_to_compare(place)
+        with open_run(chosen, also=lambda name: name in _FIRST_RESULTS) as (run_dir, _):
             run = replay_run(run_dir)
+            if chosen != place and all((run_dir / name).exists() for name in _FIRST_RESULTS):
+                run = _before_training_on(run)
             statuses.append(status_as_json(run))
         code = max(code, status_exit_code(run))
         results.append(_compared_results(run, status=statuses[-1]["stands"]))
@@ -179,14 +185,24 @@ def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int
     return code
 
 
+def _before_training_on(run: ReplayedRun) -> ReplayedRun:
+    """Returns a trial with the config and the results of its sweep. It omits the peers, whose figures are later."""
+    config, summary = (run.run_dir / name for name in _FIRST_RESULTS)
+    state = copy.copy(run.state)
+    state.peers = {}
+    return replace(run, config=load(config), summary=read_summary(summary), state=state)
+
+
 def _compared_results(run: ReplayedRun, *, status: str) -> dict[str, str]:
     summary = {key: value for key, value in (run.summary or {}).items() if key in _COMPARED and value is not None}
     peers = mean_metrics(peer.latest_metrics for peer in run.state.peers.values() if not peer.lost)
-    return {key: format_value(value) for key, value in dotted_items({"status": status, **summary, "peers": peers})}
+    split = {} if run.config.train.loop else {"evaluated_split": run.config.data.evaluated_split}
+    results = {"status": status, **split, **summary, "peers": peers}
+    return {key: format_value(value) for key, value in dotted_items(results)}
 
 
 def _compared_inputs(run: ReplayedRun) -> dict[str, str]:
-    provenance = describe_provenance(run.state)
+    provenance = {key: (run.summary or {}).get(key) or value for key, value in describe_provenance(run.state).items()}
     inputs = {key: str(value) for key, value in dotted_items(mask_secrets(run.config.model_dump(mode="json")))}
     inputs |= {key: ", ".join(provenance[key]) for key in ("commits", "devices") if provenance[key]}
     return inputs | {f"versions.{name}": version for name, version in provenance["versions"].items()}

@@ -104,7 +104,7 @@ class Replayer:
         state = self._observer.state
         if self._saved_warnings is not None:
             state.warnings = copy.deepcopy(self._saved_warnings)
-        ended = _read_summary(self._run_dir / "summary.json")
+        ended = read_summary(self._run_dir / "summary.json")
         if ended is not None:
             state.warnings = {each["kind"]: RunWarning(**each) for each in ended["troubles"]}
             for peer in state.peers.values():
@@ -174,7 +174,7 @@ def read_run_config(run_dir: Path) -> Config:
         raise ConfigError(f"{file} cannot be read by this version: {error}") from None
 
 
-def _read_summary(file: Path) -> dict[str, Any] | None:
+def read_summary(file: Path) -> dict[str, Any] | None:
     if not file.is_file():
         return None
     try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
+import shutil
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -351,6 +353,14 @@ def test_status_compares_the_winners_of_sweeps(tmp_path: Path, capsys: pytest.Ca
     assert compared == [str(tmp_path / "a/trial-001"), (tmp_path / "b/trial-002").as_uri()]
     assert cli.main(["status", str(tmp_path / "a"), str(tmp_path / "empty")]) == 2
     assert "has no trial with a score" in capsys.readouterr().err
+
+    winner = tmp_path / "a/trial-001"  # it trains on
+    shutil.copy(winner / "config.yaml", winner / "config-1.yaml")
+    summary = json.loads((winner / "summary.json").read_text())
+    for name, loss in (("summary-1.json", 0.75), ("summary.json", 0.25)):
+        (winner / name).write_text(json.dumps(summary | {"merged_loss": loss}))
+    assert cli.main(["status", str(tmp_path / "a"), str(winner)]) == 0
+    assert re.search(r"merged_loss +0.75 +0.25", capsys.readouterr().out)
 
 
 def test_why_names_a_peer_that_often_listens(tmp_path: Path, run: Command) -> None:
