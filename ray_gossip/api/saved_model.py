@@ -42,7 +42,7 @@ def load_model(run: Path | str | Checkpoint, *, factory: Factory | None = None) 
 
     Args:
         run: the run's folder or URI, or its `model.pt`. A run that was lengthened also has `model-1.pt`, and so on.
-            `RUN/checkpoints` is its latest checkpoint, and `RUN/checkpoints/500` that of step 500. It may also be a
+            `RUN/checkpoints` is its latest checkpoint, and `RUN/checkpoints/500` checkpoint 500. It may also be a
             file of `ray-gossip checkpoints --export`, or `result.checkpoint`.
         factory: a function that builds the model, in place of `model.factory`. You need it if you passed the function
             itself to `GossipTrainer`, because a run cannot store functions.
@@ -142,9 +142,10 @@ def _read_checkpoint(run: str, step: int | None) -> dict[str, Any]:
 def _missing_model_error(place: str, name: str) -> ConfigError:
     entries = storage.list_entries(place)
     if "sweep.yaml" in entries:
-        return ConfigError(f"{place} holds a sweep: name a trial, such as {storage.join_path(place, 'trial-001')}")
+        trial = storage.join_path(place, "trial-001")
+        return ConfigError(f"{place} holds a sweep: name a trial, such as {trial}; ray-gossip status ranks them")
 
-    fix = "name the folder of a run, RUN/checkpoints/STEP, or an export"
+    fix = f"name the folder of a run, RUN/checkpoints/STEP, or an export that ends in {' or '.join(SUFFIXES)}"
     if "config.yaml" in entries:
         fix = f"finish the run with --resume, or name its latest checkpoint, {storage.join_path(place, CHECKPOINTS)}"
     if earlier := [int(file[1]) for file in map(_MODEL_FILE.fullmatch, entries) if file and file[1]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -38,21 +39,28 @@ def read_checkpoint_model(run_dir: Path, step: int | None) -> tuple[dict[str, An
     """Returns the averaged model of a checkpoint, as a state_dict with the run's files attached, and its manifest.
 
     Args:
-        step: the step of the checkpoint. If None, uses the latest valid one.
+        step: the step of the checkpoint. If None, uses the latest valid one, and names those that it skips.
 
     Raises:
         UserError: there is no such checkpoint.
     """
     from ray_gossip.checkpoints.export import attach_files, averaged_state_dict
 
+    skipped: list[str] = []
     with reading_checkpoints(run_dir) as place:
-        manifests = list_checkpoints(place) if place is not None else []
-    candidates = [each for each in manifests if step in (None, each.mark)]
-    valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
+        manifests = list_checkpoints(place, notices=skipped) if place is not None else []
+    valid = None
+    for manifest in (each for each in manifests if step in (None, each.mark)):
+        if not (damage := describe_checkpoint_damage(place or "", manifest)):
+            valid = manifest
+            break
+        skipped.append(f"skipping checkpoint {manifest.mark}: {damage}")
     if place is None or valid is None:
         which = "checkpoint" if step is None else f"checkpoint {step}"
         command = run_command("checkpoints", location(run_dir))
         raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
+    for notice in skipped if step is None else ():
+        print(f"ray_gossip: {to_masked_printable_line(notice)}", file=sys.stderr)
 
     files = {"config.yaml": dump(read_run_config(run_dir))}
     if (run_dir / "model.json").exists():  # for a checkpoint that does not describe its data

@@ -144,6 +144,9 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
         if options.resume and not resume and file is None:  # the folder may be mistyped
             raise ConfigError(f"--run-dir {place} holds no sweep to resume, and none can start: {error}") from None
         raise
+    if options.resume and not resume:
+        notice = f"--resume: {place} holds no sweep, so a new one starts there"
+        print(to_masked_printable_line(notice), file=_progress_stream(options))
     if options.dry_run:
         from ray_gossip.tuning.preview import preview_sweep
 

@@ -29,7 +29,7 @@ def answer(sweep: Sweep, ranking: Ranking) -> str:
     elif best is None or not best.values(objective):
         text = f"no setting has finished with a value of {sweep.settings.metric_label(objective)}"
     else:
-        text = f"{best.name} is best, with a {sweep.settings.metric_label(objective)} of {best.spread(objective)}"
+        text = f"{best.name} is best: its {sweep.settings.metric_label(objective)} is {best.spread(objective)}"
     return f"At {ranking.label}, {text}." if ranking.label else f"{text}."
 
 

@@ -12,7 +12,7 @@ from ray_gossip.text import format_count
 from ray_gossip.tuning.fairness import describe_automatic_pace, describe_use_of_test_split, find_handicaps
 from ray_gossip.tuning.names import format_trial
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.planning import describe_repeats, estimate_num_trials, untried_points
+from ray_gossip.tuning.planning import describe_repeats, estimate_num_trials, first_points, untried_points
 from ray_gossip.tuning.sweep import Sweep
 
 
@@ -26,7 +26,9 @@ def preview_sweep(sweep: Sweep, *, resumed_place: str | None, stream: TextIO) ->
     sweep = sweep.with_masked_secrets()
     points, notices = sweep.sample_points([each.point for each in stored])
     unfinished = [each.point for each in stored if each.end == "unfinished"]
-    waiting = [*unfinished, *untried_points(sweep, points, stored)]
+    first = {*map(id, first_points(sweep, points))}
+    untried = sorted(untried_points(sweep, points, stored), key=lambda point: id(point) not in first)  # as they run
+    waiting = [*unfinished, *untried]
 
     num_trials = estimate_num_trials(sweep, points, stored) - len(stored) + len(unfinished)
     summary = f"about {format_count(num_trials, 'trial')}"

@@ -150,7 +150,7 @@ def parameter_values(model):
     return {value for each in model.parameters() for value in each.unique().tolist()}
 
 
-def test_checkpoint_loads_with_its_classes_before_the_run_has_finished(tmp_path):
+def test_checkpoint_loads_with_its_classes_before_the_run_has_finished(tmp_path, capsys):
     run = tmp_path / "run"
     write_unfinished_run(run)
     for place in (run, run.as_uri()):
@@ -160,6 +160,7 @@ def test_checkpoint_loads_with_its_classes_before_the_run_has_finished(tmp_path)
 
     next(run.glob("checkpoints/000000020/*.pt")).write_bytes(b"")
     assert parameter_values(load_model(run / "checkpoints")) == {10}
+    assert "skipping checkpoint 20" in capsys.readouterr().err
     with pytest.raises(UserError, match="has no valid checkpoint 20; ray-gossip checkpoints"):
         load_model(run / "checkpoints/20")
     with pytest.raises(ConfigError, match=r"no model\.pt: .* name its latest checkpoint, .*/run/checkpoints$"):

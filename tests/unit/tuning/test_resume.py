@@ -146,6 +146,8 @@ def test_larger_sweep_keeps_its_scheduler(tmp_path):
 def test_resume_of_mistyped_folder_names_it(tmp_path, capsys) -> None:
     assert cli.main(["tune", "--resume", "--run-dir", str(tmp_path / "typo"), "tune.seeds=5"]) == 2
     assert "typo holds no sweep to resume" in capsys.readouterr().err
+    assert cli.main(["tune", "--resume", "--dry-run", "--run-dir", str(tmp_path / "typo"), "space.seed.grid=[0]"]) == 0
+    assert "typo holds no sweep, so a new one starts there" in capsys.readouterr().out
 
 
 def test_train_passes_a_stored_sweep_on_to_tune(tmp_path, monkeypatch):
