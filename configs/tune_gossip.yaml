@@ -17,7 +17,7 @@ model:
   name: mlp
 train:
   local_steps: 250
-  eval_every: 125
+  eval_every: 50
 faults:
   absent_share: 0.25  # the minimum acts only while peers are absent
 space:
