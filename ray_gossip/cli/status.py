@@ -186,10 +186,10 @@ def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int
 
 
 def _before_training_on(run: ReplayedRun) -> ReplayedRun:
-    """Returns a trial with the config and the results of its sweep. It omits the peers, whose figures are later."""
+    """Returns a trial with the config and the results of its sweep. It omits the state that is later."""
     config, summary = (run.run_dir / name for name in _FIRST_RESULTS)
     state = copy.copy(run.state)
-    state.peers = {}
+    state.peers, state.commits = {}, ()
     return replace(run, config=load(config), summary=read_summary(summary), state=state)
 
 
@@ -202,7 +202,9 @@ def _compared_results(run: ReplayedRun, *, status: str) -> dict[str, str]:
 
 
 def _compared_inputs(run: ReplayedRun) -> dict[str, str]:
-    provenance = {key: (run.summary or {}).get(key) or value for key, value in describe_provenance(run.state).items()}
+    provenance = {
+        key: value or (run.summary or {}).get(key, value) for key, value in describe_provenance(run.state).items()
+    }
     inputs = {key: str(value) for key, value in dotted_items(mask_secrets(run.config.model_dump(mode="json")))}
     inputs |= {key: ", ".join(provenance[key]) for key in ("commits", "devices") if provenance[key]}
     return inputs | {f"versions.{name}": version for name, version in provenance["versions"].items()}

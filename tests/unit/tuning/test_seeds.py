@@ -107,7 +107,7 @@ def test_table_verdict_and_pictures_show_the_standard_deviation_also_of_ddp():
     rankings = rank_conditions(sweep, outcomes)
     report = build_report(sweep, outcomes, place="")
     assert [each["std"] for each in report["settings"]] == pytest.approx([STD] * 7)
-    assert report["verdict"][0].endswith(f"of 0.22 ± {STD:.2g}.")
+    assert report["verdict"][0].endswith(f"is 0.22 ± {STD:.2g}.")
 
     for figure, at in ((effects(sweep, outcomes), 1), (_plot_rankings(sweep, rankings), 0)):
         (axes,) = figure.axes
