@@ -145,10 +145,10 @@ def test_saved_config_equals_original_config(quickstart: Run) -> None:
 
 @pytest.mark.slow
 def test_round_timeout_warning_appears_in_terminal_files_and_tensorboard(ray: str, tmp_path: Path) -> None:
-    """The model is large, because the round of a small one often ends within the deadline of 1 ms."""
+    """The link has a delay, because a round that never has to wait for 1 ms meets its deadline."""
     words = ("swarm.num_peers=2", "train.local_steps=40", "gossip.steps=1", "gossip.allreduce_s=0.001")
-    wide = ("model.factory=tests.job.networks:Wide", "model.args={step_s: 0.05, width: 60000}")
-    run = train(tmp_path / "run", *words, *wide, "gossip.compression=8bit", address=ray)
+    slow = ("model.factory=tests.job.networks:Wide", "model.args={step_s: 0.05}", "emulate.latency_ms=50")
+    run = train(tmp_path / "run", *words, *slow, "gossip.compression=8bit", "swarm.final_s=5", address=ray)
     (warning,) = (each for each in run.summary["troubles"] if each["kind"] == "rounds")
     assert "gossip.allreduce_s" in warning["text"]
     assert warning["first_round"] in {
