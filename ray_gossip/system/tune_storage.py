@@ -24,7 +24,7 @@ def filesystem_for_tune(place: str) -> tuple[Any, str]:
 def check_upload(filesystem: Any, folder: str, sizes: Mapping[str, int]) -> None:
     """Raises OSError unless the files that Tune has copied to `folder` have these sizes, by their names.
 
-    Tune copies with `pyarrow.fs.copy_files`, which ignores the errors of closing a file, which is when an upload ends.
+    An upload ends when its file is closed, and Tune's `pyarrow.fs.copy_files` ignores an error at that moment.
     """
     for name, size in sizes.items():
         if filesystem.get_file_info(f"{folder}/{name}").size != size:

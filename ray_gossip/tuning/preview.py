@@ -26,8 +26,8 @@ def preview_sweep(sweep: Sweep, *, resumed_place: str | None, stream: TextIO) ->
     sweep = sweep.with_masked_secrets()
     points, notices = sweep.sample_points([each.point for each in stored])
     unfinished = [each.point for each in stored if each.end == "unfinished"]
-    first = {*map(id, first_points(sweep, points))}
-    untried = sorted(untried_points(sweep, points, stored), key=lambda point: id(point) not in first)  # as they run
+    untried = untried_points(sweep, points, stored)
+    untried.sort(key=lambda point: not first_points(sweep, [point]))  # DDP runs last
     waiting = [*unfinished, *untried]
 
     num_trials = estimate_num_trials(sweep, points, stored) - len(stored) + len(unfinished)

@@ -157,3 +157,10 @@ def test_step_of_ddp_waits_for_the_peer_that_is_slowest_in_it(second_peer, step_
         state.apply_record(replace(progress(peer, 4), compute_s=sum(steps_s) / 3, first_steps_s=steps_s))
         state.apply_record(replace(progress(peer, 5), compute_s=sum(steps_s) / 3))
     assert slowest_compute_s(state) == pytest.approx(step_s)
+
+
+def test_training_loss_is_that_of_the_evaluated_step_although_a_peer_is_ahead():
+    state = a_swarm(2)
+    ahead = [progress(0, 10, loss=2.0), evaluation(0, 10, 0.5), progress(0, 19, loss=0.5)]
+    (measured,) = measure(state, [*ahead, progress(1, 10, loss=3.0), evaluation(1, 10, 0.5)])
+    assert Scores(state).compute_trial_metrics(local_step=10, measurement=measured)["train_loss"] == 2.5
